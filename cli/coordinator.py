@@ -41,14 +41,18 @@ rounds = 20                    # number of new versions; 0 for no limit
 # target = 0.95                # stop at this accuracy
 # interval = 0.0               # seconds between rounds
 start_when = {cohort:<17} # devices that must be ready before a round opens
-# fraction = 1.0               # fraction of the devices in each round
-# labels = {{ ward = "3" }}      # only devices with these labels
 # quorum_fraction = 0.8        # fraction of the expected devices that closes a gateway's round
 # quorum_minimum = 1           # minimum number of devices for a new version
 deadline = 600.0               # seconds until gateways close a round
 expires = 900.0                # seconds until the coordinator closes it
-# weighting = "examples"       # or "uniform"
-mode = "secure"                 # secure aggregation; "plain" needs a policy that allows it
+
+[rounds.selection]
+# fraction = 1.0               # fraction of the devices in each round
+# labels = {{ ward = "3" }}      # only devices with these labels
+
+[rounds.aggregation]
+# weight_cap = 1000            # most examples that count toward a device's weight; 1 for equal weights
+mode = "secure"                # secure aggregation; "plain" needs a policy that allows it, and no key below
 minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not below the policy
 # update_bytes = 40_000        # size limit of a masked update and of a patch; 0 turns the count sketch off
 

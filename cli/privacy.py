@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -124,22 +125,29 @@ def plan(
     assumes no privacy amplification by sampling, because participation is public.
     """
     from fleetfed.cloud_coordinator.coordinator.privacy import planner
-    from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+    from fleetfed.cloud_coordinator.coordinator.settings.privacy import (
+        CoordinatorNoise,
+        DeviceNoise,
+        GatewayNoise,
+        PrivacyConfig,
+    )
 
     size, tensors = _size(model, parameters)
     fleet = planner.PlannedFleet(
         devices=devices, cohort=cohort, rounds=rounds, parameters=size, tensors=tensors, sites=sites
     )
-    chosen = Mechanism(mechanism)
+    kinds: dict[str, PrivacyConfig] = {
+        Mechanism.COORDINATOR: CoordinatorNoise(),
+        Mechanism.GATEWAYS: GatewayNoise(sums=sites),
+        Mechanism.DEVICES: DeviceNoise(honest=honest or max(cohort // sites * 4 // 5, 2)),
+    }
     most = participations or min(fleet.usual_participations(), -(-rounds // separation))
-    config = PrivacyConfig(
-        mechanism=chosen,
+    config = replace(
+        kinds[mechanism],
         epsilon=epsilon,
         delta=delta,
         participations=most,
         separation=separation,
-        honest=(honest or max(cohort // sites * 4 // 5, 2)) if chosen is Mechanism.DEVICES else 0,
-        sums=sites,
         clip=clip,
         resolution=resolution,
     )

@@ -34,6 +34,7 @@ from fleetfed.shared.monitoring import failures
 from fleetfed.shared.monitoring.catalog import CATALOG, PORTS
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import Endpoint
+from fleetfed.shared.schema import tag_of
 from fleetfed.shared.trust.verifier import ALLOWED_SENDERS
 from fleetfed.shared.wire import (
     analytics,
@@ -255,6 +256,8 @@ def _settings(cls: type, prefix: str = "") -> list[tuple[str, ...]]:
         elif inner in SHARED_TABLES:
             name = SHARED_TABLES[inner]
             rows.append((f"`{prefix}{field.name}`", "table", "", f"See [{name}](#{name})."))
+        elif tag_of(inner):
+            rows += _tagged_settings([each for each in typing.get_args(hint) if tag_of(each)], f"{prefix}{field.name}.")
         elif isinstance(inner, type):
             rows += _settings(inner, f"{prefix}{field.name}.")
         if isinstance(inner, type):
@@ -265,6 +268,21 @@ def _settings(cls: type, prefix: str = "") -> list[tuple[str, ...]]:
         note = notes.get(field.name, "")
         rows.append((f"`{prefix}{field.name}`", _hint(hint).replace("|", "or"), default, note[:1].upper() + note[1:]))
     return rows
+
+
+def _tagged_settings(kinds: list[type], prefix: str) -> list[tuple[str, ...]]:
+    """The settings of a table that has several kinds: its tag, those of all kinds, then those of a single kind."""
+    by_tag = {tag: _settings(kind, prefix) for kind in kinds if (tag := tag_of(kind))}
+    (name, _), first = next(iter(by_tag.items()))
+    key, _, *described = next(row for row in first if row[0] == f"`{prefix}{name}`")
+    common = [row for row in first if all(row in rows for rows in by_tag.values())]
+    own = [
+        (*row[:-1], f"Only with `{value}`. {row[-1]}")
+        for (_, value), rows in by_tag.items()
+        for row in rows
+        if row not in common and row[0] != key
+    ]
+    return [(key, "one of " + ", ".join(f"`{value}`" for _, value in by_tag), *described), *common, *own]
 
 
 def _shown(value: object) -> str:

@@ -41,7 +41,7 @@ async def take(directory: Path) -> None:
             await client.request(
                 Command.FLEET_QUARANTINE, {"id": "d-12", "reason": "sensor is broken, replaced on Friday"}
             )
-            await client.request(Command.ROUND_START, {"rounds": 8, "minimum_cohort": 5})
+            await client.request(Command.ROUND_START, {"rounds": 8, "aggregation": {"minimum_cohort": 5}})
             async with async_playwright() as playwright:
                 browser = await playwright.chromium.launch(
                     executable_path=shutil.which("chromium"), args=["--no-sandbox"]

@@ -27,7 +27,7 @@ from typing import Annotated
 from fleetfed.shared import config
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import Endpoint
-from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -61,7 +61,7 @@ class LimitsConfig:
 
     assembling_mib: Annotated[int, Range(1, 65_536)] = 256
     journal_mib: Annotated[int, Range(1, 1_048_576)] = 4096
-    settle: Annotated[float, Range(0.0, 60.0)] = 0.5
+    settle: float = field(default=0.5, metadata=INTERNAL)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -163,7 +163,7 @@ class Fleet:
             stop: Called in another thread with each round's history row. Return true to pause after the open round.
             callbacks: As in `simulate`.
             progress: Whether to print a line for each round, and the reason for any wait.
-            settings: Overrides for the coordinator's ``[rounds]`` and ``[rounds.training]`` settings.
+            settings: Overrides for the coordinator's round settings, as in `simulate`.
         """
         table, show = rounds_table(rounds, settings), console.print_lines if progress else lambda _: None
         with CallbackList(callbacks, table) as reported:

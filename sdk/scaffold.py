@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Optimizer, Robust
@@ -62,5 +62,5 @@ def check_scaffold(config: RoundConfig, card: ModelCard) -> None:
     training = config.training.for_round(1, card.optimizer)
     if training.optimizer is not Optimizer.SGD or training.momentum:
         raise ConfigError("`scaffold` requires plain SGD. Pass optimizer='sgd', momentum=0")
-    if config.privacy or config.robust is not Robust.NONE:
+    if config.privacy or config.aggregation.robust is not Robust.NONE:
         raise ConfigError("`scaffold` sends full control variates, so it cannot be used with `privacy` or `robust`")

@@ -9,12 +9,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import SecureConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig, TrainingConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.compiled import as_schedule
 
-_TRAINING: Final = frozenset(each.name for each in fields(TrainingConfig))
-_KNOWN: Final = sorted(_TRAINING | {each.name for each in fields(RoundConfig)})
+_TABLES: Final = {"selection": SelectionConfig, "training": TrainingConfig, "aggregation": SecureConfig}
+_TABLE_OF: Final = {each.name: name for name, table in _TABLES.items() for each in fields(table)}
+_KNOWN: Final = sorted(_TABLE_OF.keys() | {each.name for each in fields(RoundConfig)})
 _BUILT_IN: Final = "It is part of the model. Pass it to fleetfed.build(model, …), and use the result as the model"
 _ELSEWHERE: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
@@ -26,7 +28,7 @@ _ELSEWHERE: Final = {
 
 
 def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table for this many rounds. Settings of ``[rounds.training]`` may be given at the top level.
+    """Return the table for this many rounds, with each keyword argument in the table that it belongs to.
 
     Raises:
         ConfigError: a name is unknown, or there is no round.
@@ -36,19 +38,33 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     for name in settings:
         if name in _ELSEWHERE:
             raise ConfigError(f"`{name}` cannot be set here. {_ELSEWHERE[name]}")
+        if name in _TABLES and not isinstance(settings[name], Mapping | None):
+            raise ConfigError(f"`{name}` must be a dictionary of settings, got {settings[name]!r}")
         if name not in _KNOWN:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"Did you mean {close[0]}?" if close else f"Valid settings: {', '.join(_KNOWN)}"
             raise ConfigError(f"there is no setting named {name}. {hint}")
-    table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
-    training = {name: table.pop(name) for name in _TRAINING & table.keys()}
-    training = table.get("training", {}) | training
+    table = nest(as_toml({"rounds": rounds, **settings}))
+    training = table.get("training", {})
     if callable(training.get("learning_rate")):
         training["learning_rate"] = as_schedule(training["learning_rate"])
     if isinstance(weights := training.get("class_weight"), dict):
         # Keras's keys are class indices, but those of a table are strings.
         training["class_weight"] = {str(label): weight for label, weight in weights.items()}
     return table | {"training": training}
+
+
+def nest(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Move the keyword arguments that belong to ``selection``, ``training`` or ``aggregation`` into these tables.
+
+    >>> nest({"rounds": 3, "fraction": 0.5})
+    {'rounds': 3, 'selection': {'fraction': 0.5}}
+    """
+    table = {name: value for name, value in settings.items() if name not in _TABLE_OF}
+    for name, value in settings.items():
+        if home := _TABLE_OF.get(name):
+            table[home] = {**table.get(home, {}), name: value}
+    return table
 
 
 def as_toml(value: Any) -> Any:

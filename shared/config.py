@@ -5,14 +5,17 @@ Annotations of the dataclass are the schema, see `fleetfed.shared.schema`.
 
 from __future__ import annotations
 
+import dataclasses
 import tomllib
-from collections.abc import Mapping
+import types
+import typing
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 from fleetfed.shared import schema
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.schema import SchemaError
+from fleetfed.shared.schema import SchemaError, UnknownKeyError
 
 T = TypeVar("T")
 
@@ -63,5 +66,63 @@ def build(cls: type[T], table: dict[str, Any], *, where: str, base: Path = Path(
     """
     try:
         return schema.build(cls, table, directory=base)
+    except UnknownKeyError as error:
+        if places := _nearest_places(cls, error.path):
+            error.text = f"no such setting here; use {' or '.join(places)}"
+        raise ConfigError(f"{where}: {error}") from error
     except SchemaError as error:
         raise ConfigError(f"{where}: {error}") from error
+
+
+def merge(hint: Any, base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table ``base`` with ``changes``, for `build` to check.
+
+    Nested tables of settings are merged key by key. Any other value, such as a map of labels, is replaced. If a change
+    switches the kind of a table, the settings in ``base`` that the new kind lacks are dropped.
+
+    Args:
+        hint: the dataclass that the tables describe, or a union of tagged dataclasses.
+        base: a valid table.
+        changes: the values that take precedence.
+    """
+    given, kinds = {**base, **changes}, _kinds(hint)
+    named = (kind for kind in kinds if (tag := schema.tag_of(kind)) and given.get(tag[0]) == tag[1])
+    settings = _settings(next(named, kinds[0]))
+    merged = {name: value for name, value in base.items() if name in settings}
+    for name, value in changes.items():
+        nested = isinstance(value, dict) and _kinds(settings.get(name))
+        merged[name] = merge(settings[name], base.get(name) or {}, value) if nested else value
+    return merged
+
+
+def _kinds(hint: Any) -> list[Any]:
+    """Return the dataclasses that a value with this annotation can be."""
+    options = typing.get_args(hint) if typing.get_origin(hint) in (types.UnionType, typing.Union) else (hint,)
+    return [each for each in options if dataclasses.is_dataclass(each)]
+
+
+def _settings(cls: Any) -> dict[str, Any]:
+    """Return the annotation of each field that a table may set."""
+    hints = typing.get_type_hints(cls)
+    return {each.name: hints[each.name] for each in dataclasses.fields(cls) if each.metadata != schema.INTERNAL}
+
+
+def _nearest_places(hint: Any, path: list[str], prefix: str = "") -> list[str]:
+    """Return where the key at the end of ``path`` is valid, within the innermost table on the path that has a place."""
+    name, *rest = path
+    is_map = typing.get_origin(hint) is dict
+    for inner in typing.get_args(hint)[1:] if is_map else [_settings(kind).get(name) for kind in _kinds(hint)]:
+        if rest and (found := _nearest_places(inner, rest, f"{prefix}{name}.")):
+            return found
+    return list(dict.fromkeys(_places(hint, path[-1], prefix)))
+
+
+def _places(hint: Any, key: str, prefix: str) -> Iterator[str]:
+    """Yield the full name of each setting called ``key``, with the tag that it needs if only some kinds have it."""
+    kinds = {kind: _settings(kind) for kind in _kinds(hint)}
+    for kind, settings in kinds.items():
+        if key in settings:
+            tag = None if all(key in each for each in kinds.values()) else schema.tag_of(kind)
+            yield prefix + key + (f" with {tag[0]} = '{tag[1]}'" if tag else "")
+        for name, inner in settings.items():
+            yield from _places(inner, key, f"{prefix}{name}.")

@@ -70,6 +70,10 @@ class SchemaError(Exception):
         return f"{'.'.join(self.path)}: {self.text}" if self.path else self.text
 
 
+class UnknownKeyError(SchemaError):
+    """A table of settings has a key for which its dataclass has no field."""
+
+
 def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
     """Build a dataclass from a table.
 
@@ -99,7 +103,7 @@ def _decoder(hint: Any, directory: Path | None) -> Decoder:
         return decode
     if origin is types.UnionType or origin is typing.Union:
         kinds = [option for option in inner if option is not types.NoneType]
-        options = [_tagged(kinds, directory)] if all(map(_tag, kinds)) else [_decoder(k, directory) for k in kinds]
+        options = [_tagged(kinds, directory)] if all(map(tag_of, kinds)) else [_decoder(k, directory) for k in kinds]
         return _union(options, optional=types.NoneType in inner)
     if origin is typing.Literal:
         return _literal(inner)
@@ -151,7 +155,7 @@ def _union(options: list[Decoder], *, optional: bool) -> Decoder:
     return first_that_fits
 
 
-def _tag(hint: Any) -> tuple[str, str] | None:
+def tag_of(hint: Any) -> tuple[str, str] | None:
     """Return the name and the value of a dataclass's `Literal` field, or None if it has none."""
     hints = typing.get_type_hints(hint) if dataclasses.is_dataclass(hint) else {}
     return next(((k, typing.get_args(v)[0]) for k, v in hints.items() if typing.get_origin(v) is typing.Literal), None)
@@ -159,7 +163,7 @@ def _tag(hint: Any) -> tuple[str, str] | None:
 
 def _tagged(kinds: list[Any], directory: Path | None) -> Decoder:
     """Decode a table as the dataclass that its tag names. A table without the tag is of the first kind."""
-    by_tag = {tag: _decoder(kind, directory) for kind in kinds if (tag := _tag(kind))}
+    by_tag = {tag: _decoder(kind, directory) for kind in kinds if (tag := tag_of(kind))}
     name, first = next(iter(by_tag))
     known = _literal(tuple(value for _, value in by_tag))
 
@@ -258,7 +262,7 @@ def _unknown(key: str, known: list[str]) -> SchemaError:
 
     close = difflib.get_close_matches(key, known, n=1)
     hint = f"did you mean {close[0]!r}?" if close else f"valid settings are: {', '.join(known)}"
-    return SchemaError(f"no such setting; {hint}", key)
+    return UnknownKeyError(f"no such setting; {hint}", key)
 
 
 def _member(cls: type[Enum]) -> Decoder:

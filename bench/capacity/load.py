@@ -227,7 +227,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
                     "expires": 3600.0,
                     "mode": mode,
                     # The model has the size that is to be measured, so it must not be sketched.
-                    "update_bytes": 0,
+                    **({} if mode == "plain" else {"update_bytes": 0}),
                 }
                 settings = Settings(
                     model=directory.path / "model.tflite",

@@ -74,7 +74,7 @@ MODEL = "fedkeeper_cnn"
 MODES: dict[str, dict[str, Any]] = {
     "plain": {"mode": "plain"},
     "masked": {"mode": "secure"},
-    "private": {"mode": "secure", "weighting": "uniform", "privacy": {"noise_multiplier": 3.0}},
+    "private": {"mode": "secure", "privacy": {"noise_multiplier": 3.0}},
 }
 SITE = 1000
 """Devices per site by default: the default cohort cap."""

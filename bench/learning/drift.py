@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 from sklearn.datasets import load_digits
 
-from fleetfed.cloud_coordinator.coordinator.config import DriftConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, profile_analytics
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.models import zoo

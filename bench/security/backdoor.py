@@ -49,7 +49,7 @@ DEFENSES: Final[dict[str, dict[str, Any]]] = {
     "none": {},
     "trimmed_mean": {"robust": "trimmed_mean"},
     "median": {"robust": "median"},
-    "dp_1000": {"weighting": "uniform", "privacy": _PRIVACY | {"epsilon": 1000}},
+    "dp_1000": {"privacy": _PRIVACY | {"epsilon": 1000}},
 }
 _DEVICE: Final = DeviceConfig(identity=Path(), state=Path(), broker=DeviceEndpoint(host="none"))
 

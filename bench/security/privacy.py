@@ -32,15 +32,19 @@ SITES: Final = 4
 HONEST: Final = 30
 SETTINGS: Final[dict[str, Any]] = {
     "learning_rate": 0.3,
-    "weighting": "uniform",
+    "weight_cap": 1,
     "fraction": COHORT / DEVICES,
     "minimum_cohort": HONEST,
     "holdout": 0,
     "workers": 1,
     "progress": False,
 }
-PRIVACY: Final[dict[str, Any]] = {"delta": 1e-6, "participations": 11, "sums": SITES}
-MECHANISMS: Final[dict[str, dict[str, Any]]] = {"coordinator": {}, "gateways": {}, "devices": {"honest": HONEST}}
+PRIVACY: Final[dict[str, Any]] = {"delta": 1e-6, "participations": 11}
+MECHANISMS: Final[dict[str, dict[str, Any]]] = {
+    "coordinator": {},
+    "gateways": {"sums": SITES},
+    "devices": {"honest": HONEST},
+}
 
 
 def time_samplers() -> None:

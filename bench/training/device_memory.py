@@ -36,7 +36,9 @@ from bench.support.flower import RECORDED
 from bench.support.process_usage import children, memory_mb, pss_alone_mb
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import PlainConfig, SecureConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
 from fleetfed.cloud_coordinator.coordinator.training.clips import default_bits
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
@@ -147,9 +149,9 @@ def default_encoding(card: ModelCard, number: int, *, secure: bool) -> dict[str,
     bits = ClipConfig().first_bits if number == 1 else default_bits(card.parameters, sketched=secure)
     clips = ClipState(bits=bits, clips=(0.05,) * len(card.tensors), multipliers=(1.0,) * len(card.tensors))
     plan = make_plan(
-        RoundConfig(mode=Mode.SECURE if secure else Mode.PLAIN),
+        RoundConfig(aggregation=SecureConfig() if secure else PlainConfig()),
         training_purpose(
-            RoundConfig(mode=Mode.SECURE if secure else Mode.PLAIN),
+            RoundConfig(aggregation=SecureConfig() if secure else PlainConfig()),
             base=SimpleNamespace(version=1, sha256=bytes(32), clips=clips),
             card=card,
             history=History(since=1, rounds=number - 1),

@@ -114,10 +114,10 @@ def follow_policy(keyring: Keyring) -> None:
     """Give the coordinator the signed policy, and round settings that meet it."""
     directory, owners = ROOT / "coordinator", owners_of(keyring)
     shutil.copytree(keyring.identity_directory("coordinator"), directory / "identity", dirs_exist_ok=True)
-    mode = Mode.SECURE if Mode.SECURE in owners.policy.modes else Mode.PLAIN
-    rounds = f'[rounds]\nmode = "{mode}"\nminimum_cohort = {owners.policy.minimum_cohort}\n'
+    secure = f'mode = "secure"\nminimum_cohort = {owners.policy.minimum_cohort}\n'
+    settings = secure if Mode.SECURE in owners.policy.modes else 'mode = "plain"\n'
     path = directory / "coordinator.toml"
-    path.write_text(path.read_text().replace("[rounds]\n", rounds))
+    path.write_text(path.read_text().replace("[rounds.aggregation]\n", f"[rounds.aggregation]\n{settings}"))
 
 
 def add_tasks(models: dict[str, str]) -> None:

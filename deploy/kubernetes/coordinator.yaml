@@ -23,7 +23,7 @@ data:
     [model]
     file = "/run/fleetfed/model/model.tflite"
 
-    [rounds]
+    [rounds.aggregation]
     # The policy from `fleetfed keys init` requires this. Anything weaker needs `fleetfed keys policy set` first.
     mode = "secure"
     minimum_cohort = 5

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
@@ -31,7 +31,7 @@ from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.secure.masking import body_size
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome, Robust
+from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
 from fleetfed.shared.wire.selection import is_selected
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
@@ -65,7 +65,8 @@ class SimulatedRounds:
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
-        began, config, masked = time.perf_counter(), self.config, self.config.mode is Mode.SECURE
+        began, config = time.perf_counter(), self.config
+        masked = not config.aggregation.gateways_read_updates
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen, by_site=gateways_add_noise(ring))
@@ -89,9 +90,8 @@ class SimulatedRounds:
             "epsilon": self.server.epsilon,
             "fleet_seconds": longest if self.pace else None,
         }
-        needed = max(config.quorum_minimum, config.minimum_cohort * masked)
+        setting, needed = max(config.minimum_contributors.items(), key=lambda each: each[1])
         if len(seconds) < needed:
-            setting = "quorum_minimum" if needed == config.quorum_minimum else "minimum_cohort"
             shortage = f"only {len(seconds)} of {needed} required contributors ({setting})"
             reason = "; ".join(filter(None, (shortage, tally(missing))))
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}

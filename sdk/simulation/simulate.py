@@ -12,8 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
@@ -31,16 +33,15 @@ from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
 from fleetfed.shared.aggregate.robust import FEWEST
-from fleetfed.shared.config import build
+from fleetfed.shared.config import build, merge
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
-from fleetfed.shared.wire.messages import Mode, Robust
+from fleetfed.shared.wire.messages import Robust
 from fleetfed.shared.wire.metric import Best, Score
-from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
@@ -118,9 +119,9 @@ def simulate(
             result. Pass one executor per device id to train each device where its data is.
         workers: The number of workers in the executor. Defaults to the number of CPUs.
         progress: Whether to print a line for each round.
-        **settings: Any setting from ``[rounds]`` or ``[rounds.training]``, such as ``metrics=["recall"]`` or
-            ``monitor="auc"``. The defaults are the same, except that ``minimum_cohort`` is lowered if rounds have few
-            devices.
+        **settings: Any setting from ``[rounds]`` or from its tables ``selection``, ``training`` and ``aggregation``,
+            such as ``monitor="auc"`` or ``fraction=0.2``. The defaults are the same, except that ``minimum_cohort`` is
+            lowered if rounds have few devices.
 
     Returns:
         The trained model and its history.
@@ -135,7 +136,8 @@ def simulate(
         raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")
     if not isinstance(scaffold, bool):
         raise ConfigError("`scaffold` must be True or False")
-    reported = CallbackList(callbacks, rounds_table(rounds, settings))
+    given = rounds_table(rounds, settings)
+    reported = CallbackList(callbacks, given)
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
@@ -149,19 +151,14 @@ def simulate(
             f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
         )
     strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
-    table = {"cohort_cap": max(RoundConfig().cohort_cap, len(devices))} | rounds_table(rounds, settings)
-    if combine is not None and table.setdefault("update_bytes", 0):
-        raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
+    table = _with_defaults(given, len(devices), combines=combine is not None)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = build(CoordinatorConfig, unused | tables, where="simulate")
-    if "minimum_cohort" not in table:
-        cohort = max(cohort_for(len(devices), configured.rounds.fraction), configured.rounds.minimum_owners)
-        configured = replace(configured, rounds=replace(configured.rounds, minimum_cohort=cohort))
     chosen = {
-        "modes": [configured.rounds.mode.value],
-        "minimum_cohort": configured.rounds.minimum_cohort,
-        "weight_cap": configured.rounds.weight_cap,
+        "modes": [configured.rounds.aggregation.mode.value],
+        "minimum_cohort": configured.rounds.aggregation.minimum_cohort,
+        "weight_cap": configured.rounds.aggregation.weight_cap,
         "exact_statistics": True,
     }
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
@@ -176,8 +173,8 @@ def simulate(
     _check_enough(configured.rounds, len(devices))
     _check_sites(configured.rounds, devices)
     _check_executors(executor, devices)
-    lowered = "minimum_cohort" not in table and configured.rounds.mode is Mode.SECURE
-    if progress and lowered and (warning := cohort_warning(configured.rounds.minimum_cohort)):
+    lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
+    if progress and lowered and (warning := cohort_warning(configured.rounds.aggregation.minimum_cohort)):
         print(warning, flush=True)
     if validation is not None:
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
@@ -234,6 +231,17 @@ def simulate(
     return run
 
 
+def _with_defaults(given: dict[str, Any], devices: int, *, combines: bool) -> dict[str, Any]:
+    """Return a ``[rounds]`` table with the defaults that differ in a simulation of this many devices."""
+    if combines and given.get("aggregation", {}).get("update_bytes"):
+        raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
+    table = merge(RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, devices)}}, given)
+    config = build(RoundConfig, table, where="simulate")
+    cohort = max(cohort_for(devices, config.selection.fraction), config.aggregation.minimum_owners)
+    secure = {"minimum_cohort": cohort, "update_bytes": 0 if combines else None}
+    return merge(RoundConfig, {"aggregation": secure}, table)
+
+
 def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:
     named = by_device(data)
     if unknown := labels.keys() - named.keys():
@@ -249,7 +257,7 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     privacy = config.privacy
     if config.training.keep_state:
         raise ConfigError("keep_state cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
-    if combines and (privacy or config.robust is not Robust.NONE):
+    if combines and (privacy or config.aggregation.robust is not Robust.NONE):
         raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
     if privacy and any(row["epsilon"] for row in start.history):
         raise ConfigError(
@@ -259,12 +267,9 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
 
 def _check_enough(config: RoundConfig, devices: int) -> None:
     """Reject settings with which every round would be aborted."""
-    if devices == 1 and config.mode is Mode.SECURE:
+    if devices == 1 and config.aggregation.minimum_cohort > 1:
         raise ConfigError("secure aggregation needs at least two devices. Add devices, or set `mode` to 'plain'")
-    for name, needed in (
-        ("quorum_minimum", config.quorum_minimum),
-        ("minimum_cohort", config.minimum_cohort if config.mode is Mode.SECURE else 0),
-    ):
+    for name, needed in config.minimum_contributors.items():
         if devices < needed:
             raise ConfigError(
                 f"{name} is {needed}, but the number of devices is only {devices}. Lower {name}, or add devices"
@@ -274,9 +279,9 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
 def _check_sites(config: RoundConfig, devices: list[SimulatedDevice]) -> None:
     """Reject settings that do not fit the number of sites."""
     sites = len({device.labels.get(SITE) for device in devices})
-    if config.privacy is not None and config.privacy.mechanism is Mechanism.GATEWAYS and sites > config.privacy.sums:
+    if isinstance(config.privacy, GatewayNoise) and sites > config.privacy.sums:
         raise ConfigError(f"privacy.sums is {config.privacy.sums}, but {sites} sites add noise. Raise privacy.sums")
-    if config.robust is not Robust.NONE and config.mode is Mode.SECURE and sites < FEWEST:
+    if config.aggregation.robust is not Robust.NONE and not config.aggregation.gateways_read_updates and sites < FEWEST:
         raise ConfigError(
             f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
             "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"

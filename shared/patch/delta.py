@@ -129,7 +129,6 @@ def make_patch(
     budget: int = 0,
     sketches: Sequence[CountSketch] = (),
     clip: float = DEFAULT_CLIP,
-    level: int | None = None,
     kinds: Sequence[TensorKind] = (),
     frozen: bool = False,
 ) -> PatchResult:
@@ -156,7 +155,6 @@ def make_patch(
             or 1.5 bits per weight, whichever is more.
         sketches: the round's sketch of each tensor, if it had any. Their seed is the SHA-256 of ``base``.
         clip: largest expressible difference in units of the tensor's rms.
-        level: as in `compression.compress`.
         kinds: how each tensor changes; empty where all are trained.
         frozen: whether moving statistics stay as they are, regardless of ``step`` and ``residual``.
 
@@ -196,7 +194,7 @@ def make_patch(
 
     @cache
     def encode(coarseness: float) -> bytes:
-        return _encode([change.quantize(coarseness, bits=bits, clip=clip) for change in changes], level)
+        return _encode([change.quantize(coarseness, bits=bits, clip=clip) for change in changes])
 
     room = (budget or max(_LEAST_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
     chosen = 0
@@ -256,10 +254,10 @@ def _finest_level(layer: int, layers: Sequence[int]) -> float:
     return _LEVEL * math.pow(layer / max(*layers, _LARGE_LAYER), 0.75)
 
 
-def _encode(tensors: Sequence[tuple[np.float32, Values]], level: int | None) -> bytes:
+def _encode(tensors: Sequence[tuple[np.float32, Values]]) -> bytes:
     """Return what follows the header, from each tensor's scale and integers."""
     entries = b"".join(_TENSOR.pack(scale, values.size) for scale, values in tensors)
-    return entries + compress(b"".join(rice.encode(values) for scale, values in tensors if scale), level=level)
+    return entries + compress(b"".join(rice.encode(values) for scale, values in tensors if scale))
 
 
 def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: memoryview, seed: bytes) -> bytearray:

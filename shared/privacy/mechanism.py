@@ -30,7 +30,7 @@ from fleetfed.shared.privacy.clipping import unrounded_norm
 from fleetfed.shared.privacy.cost import check_promise
 from fleetfed.shared.privacy.noise import Integers
 from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
-from fleetfed.shared.wire.messages import Mode, Plan, Robust, Weighting
+from fleetfed.shared.wire.messages import Mode, Plan, Robust
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 LEAST_SIGMA: Final = 4.0
@@ -76,7 +76,7 @@ def check_privacy(plan: Plan) -> None:
     privacy = plan.privacy
     if privacy is None:
         return
-    if plan.train.weighting is not Weighting.UNIFORM or plan.train.quantization.weight_cap != 1:
+    if plan.train.quantization.weight_cap != 1:
         raise ValueError(
             "differential privacy needs uniform weights, because a weight reveals how much data a device has"
         )

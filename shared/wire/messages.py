@@ -172,13 +172,6 @@ class Robust(StrEnum):
     """The median of each coordinate."""
 
 
-class Weighting(StrEnum):
-    """Weight of an update: ``examples`` trained on, capped by the plan, or ``uniform``."""
-
-    EXAMPLES = "examples"
-    UNIFORM = "uniform"
-
-
 class ClassWeight(StrEnum):
     """A rule by which each device derives class weights from its own data."""
 
@@ -212,9 +205,6 @@ class LocalWork:
             Problem", eq. 6). Each device scales its delta as if it had trained on this many batches, so more work does
             not give it more influence. The paper uses the mean over all devices. 0 disables FedNova.
         keep_state: Whether a device keeps its optimizer state between rounds. Otherwise, the state is reset each round.
-        live_statistics: Whether batch normalization uses each batch's statistics and updates the model's. If false, the
-            model's statistics are used and stay frozen. The coordinator sets this for each round according to
-            ``statistics_rounds``.
     """
 
     epochs: Annotated[int, Range(1, 1000)] = 1
@@ -225,13 +215,18 @@ class LocalWork:
     seconds: Annotated[float, Range(0.0, 30 * 86400.0)] = 0.0
     effective_steps: Annotated[int, Range(0, 1_000_000)] = 0
     keep_state: bool = False
-    live_statistics: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
 class Training(LocalWork):
-    """The settings for training on a device in one round. docs/reference/settings.md describes them."""
+    """The settings for training on a device in one round. docs/reference/settings.md describes them.
 
+    Attributes:
+        live_statistics: Whether batch normalization uses each batch's statistics and updates the model's. If false, the
+            model's statistics are used and stay frozen. The coordinator derives it from ``statistics_rounds``.
+    """
+
+    live_statistics: bool = True
     optimizer: Optimizer = Optimizer.SGD
     learning_rate: Annotated[float, Range(1e-9, 1e3)] = 0.05
     momentum: Annotated[float, Range(0.0, 0.9999)] = 0.9
@@ -387,7 +382,6 @@ class TrainPurpose(ModelPurpose):
     quantization: Quantization
     training: Training = Training()
     training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
-    weighting: Weighting = Weighting.EXAMPLES
     privacy: Privacy | None = None
     sketch: Annotated[tuple[Positive, ...], Length(0, limits.MAX_TENSORS)] = ()
     robust: Robust = field(default=Robust.NONE, metadata=SPARSE)
@@ -404,8 +398,7 @@ class TrainPurpose(ModelPurpose):
 
     def weight_of(self, examples: int) -> int:
         """Return the weight of an update that was trained on this many distinct examples."""
-        cap = self.quantization.weight_cap
-        return cap if self.weighting is Weighting.UNIFORM else min(max(examples, 1), cap)
+        return min(max(examples, 1), self.quantization.weight_cap)
 
     def training_of(self, labels: Mapping[str, str]) -> Training:
         """Return the training settings for a device with these labels."""

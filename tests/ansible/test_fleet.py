@@ -90,7 +90,7 @@ def _round(bed: Bed, expected: int, seconds: float = 3 * PATIENCE, mode: str = "
     bed.fleetfed(
         "round", "start", "--rounds", "1", "--set", f"start_when={expected}", *(["--mode", mode] if mode else [])
     )
-    assert bed.fleetfed("round", "status")["settings"]["mode"] == (mode or "secure")
+    assert bed.fleetfed("round", "status")["settings"]["aggregation"]["mode"] == (mode or "secure")
     while not (done := [e for e in bed.fleetfed("round", "status")["history"] if e["round"] > before]):
         assert time.monotonic() < end, bed.fleetfed("round", "status")
         time.sleep(1)

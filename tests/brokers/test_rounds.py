@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 DEVICES = 4
 WIDTH = 60_000
-LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
+LEARNING: dict[str, Any] = {"weight_cap": 500}
 SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "update_bytes": 0}
 
 

@@ -38,8 +38,8 @@ def test_default_config_uses_secure_rounds_allowed_by_initial_policy(
         Owners(tmp_path / "keys" / "trust").policy,
         CoordinatorConfig.load(tmp_path / "coordinator.toml").rounds,
     )
-    assert rounds.mode is Mode.SECURE
-    assert rounds.minimum_cohort == policy.minimum_cohort == (3 if 3 in options else 5)
+    assert rounds.aggregation.mode is Mode.SECURE
+    assert rounds.aggregation.minimum_cohort == policy.minimum_cohort == (3 if 3 in options else 5)
     assert (Mode.PLAIN in policy.modes) == ("--allow-plain" in options)
     assert (len(policy.cards), policy.allows_card(bytes(32))) == (1, False)
 

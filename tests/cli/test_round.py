@@ -84,12 +84,14 @@ def test_identical_consecutive_aborts_are_reported_once(capsys: pytest.CaptureFi
     assert output.HELD_OUT in shown
 
 
-@pytest.mark.parametrize("text", ["labels.floor=3", 'labels.floor="3"', "labels.floor='3'"])
+@pytest.mark.parametrize(
+    "text", ["selection.labels.floor=3", 'selection.labels.floor="3"', "selection.labels.floor='3'"]
+)
 def test_numeric_label_value_is_parsed_as_a_string(text: str) -> None:
     arguments: dict[str, Any] = {}
     round.add_setting(arguments, text)
     round.add_setting(arguments, "training.epochs=3")
-    assert arguments == {"labels": {"floor": "3"}, "training": {"epochs": 3}}
+    assert arguments == {"selection": {"labels": {"floor": "3"}}, "training": {"epochs": 3}}
 
 
 def test_status_line_names_absent_members_only_after_an_abort() -> None:

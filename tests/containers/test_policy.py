@@ -18,7 +18,10 @@ def test_rounds_are_masked_and_a_weaker_round_is_rejected(fleet: ComposeFleet) -
     fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
     fleet.pause()
     status = fleet.round()
-    assert (status["settings"]["mode"], status["settings"]["minimum_cohort"]) == ("secure", 3)
+    assert (status["settings"]["aggregation"]["mode"], status["settings"]["aggregation"]["minimum_cohort"]) == (
+        "secure",
+        3,
+    )
     assert status["policy_gaps"] == []
     for weaker in ("--mode=plain", "--minimum-cohort=2"):
         assert "below_policy" in fleet.inside("operator", "fleetfed", "round", "start", weaker, "--json", check=False)
@@ -40,7 +43,7 @@ def test_single_compose_up_enables_plain_rounds_and_a_new_architecture(
     fleet.inside("operator", "ls", "/etc/fleetfed/wrist.tflite", "/etc/fleetfed/wrist.card")
     fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
     number = fleet.operator("round", "start")["round"] + 1
-    assert fleet.round()["settings"]["mode"] == "plain"
+    assert fleet.round()["settings"]["aggregation"]["mode"] == "plain"
     fleet.until(
         "a plain round of all",
         lambda: any(row["round"] >= number and row["contributors"] == 6 for row in fleet.round()["history"]),

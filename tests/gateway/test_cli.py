@@ -78,8 +78,7 @@ async def world(mosquitto_broker: Callable[..., Any], tmp_path: Path) -> AsyncIt
     await everybody.session.wait_connected()
     config = tmp_path / "gateway.toml"
     config.write_text(
-        'identity = "identity"\nstate = "state"\n[limits]\nsettle = 0.1\n'
-        f'[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\n'
+        f'identity = "identity"\nstate = "state"\n[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\n'
     )
     yield everybody, config
     task.cancel()

@@ -18,7 +18,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Command
 
 DEVICES = 4
-LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
+LEARNING: dict[str, Any] = {"weight_cap": 500}
 SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "minimum_owners": 1}
 
 

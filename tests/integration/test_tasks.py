@@ -13,7 +13,7 @@ import pytest
 from fleetfed_testing.learning import Examples, learn
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load

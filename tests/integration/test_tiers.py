@@ -19,7 +19,7 @@ SETTINGS: dict[str, Any] = {
     "cohort": 2,
     "trainer": "repeatable",
     "seed": 7,
-    "rounds": {"weighting": "examples", "weight_cap": 500, "quorum_fraction": 1.0, "minimum_sums": 1},
+    "rounds": {"weight_cap": 500, "quorum_fraction": 1.0, "minimum_sums": 1},
 }
 
 

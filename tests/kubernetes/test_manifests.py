@@ -216,8 +216,8 @@ def test_the_standby_patch_fits_the_coordinator() -> None:
 def test_configured_round_settings_match_the_initial_policy() -> None:
     (text,) = (doc["data"]["coordinator.toml"] for doc in of_kind("ConfigMap") if "coordinator.toml" in doc["data"])
     rounds, policy = tomllib.loads(text)["rounds"], first_policy(model=None)
-    assert (rounds["mode"],) == policy.modes == ("secure",)
-    assert rounds["minimum_cohort"] == policy.minimum_cohort
+    assert (rounds["aggregation"]["mode"],) == policy.modes == ("secure",)
+    assert rounds["aggregation"]["minimum_cohort"] == policy.minimum_cohort
 
 
 @pytest.mark.parametrize("document", sets())

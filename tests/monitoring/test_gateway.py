@@ -43,7 +43,7 @@ class World:
         self.broker = broker
         self.path = directory / "gateway.toml"
         self.path.write_text(
-            'identity = "identity"\nstate = "state"\n[limits]\nsettle = 0.1\n[monitoring]\nlisten = "127.0.0.1:0"\n'
+            'identity = "identity"\nstate = "state"\n[monitoring]\nlisten = "127.0.0.1:0"\n'
             f'[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\nreconnect_cap = 0.1\n'
         )
         self.fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())

@@ -38,7 +38,7 @@ async def test_pytorch_fleet_and_simulation_produce_the_same_model(
     torch.manual_seed(1)
     start, module = fleetfed.from_torch(cnn(), X, Y), "tests.pytorch.nets:cnn"
     np.savez(tmp_path / "validation.npz", x=X[1400:], y=Y[1400:])
-    rounds = {"update_bytes": 2500, "weighting": "examples"}
+    rounds = {"update_bytes": 2500, "weight_cap": 1000}
     async with prepared(tmp_path / "fleet", devices=3, cohort=3, rounds=rounds) as local:
         data = {name: {"path": str(tmp_path / name)} for name in local.devices}
         for name, part in fleetfed.partition(X[:1400], Y[:1400], devices=3, alpha=1.0).items():

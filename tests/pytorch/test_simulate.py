@@ -50,7 +50,7 @@ def test_simulated_module_learns_and_is_returned_as_a_state_dict(tmp_path: Path)
 def test_a_module_learns_under_differential_privacy() -> None:
     module, devices = nn.Sequential(nn.Flatten(), nn.Linear(64, 10)), fleetfed.partition(X, Y, devices=20, by="iid")
     privacy = {"epsilon": 1000, "noise_multiplier": 0.2, "participations": 8}
-    settings: dict[str, Any] = {"weighting": "uniform", "epochs": 3, "progress": False}
+    settings: dict[str, Any] = {"weight_cap": 1, "epochs": 3, "progress": False}
     last = fleetfed.simulate(module, devices, 8, validation=VALIDATION, privacy=privacy, **settings).history[-1]
     assert last["epsilon"] > 0
     assert last["accuracy"] > 0.7

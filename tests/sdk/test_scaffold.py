@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.models import zoo
 from fleetfed.sdk.scaffold import ControlVariates, Floats, check_scaffold
 from fleetfed.sdk.settings import rounds_table

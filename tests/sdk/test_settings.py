@@ -13,7 +13,7 @@ from fleetfed.shared.errors import ConfigError
 
 def test_training_keywords_override_the_training_table() -> None:
     table = rounds_table(3, {"fraction": 0.5, "epochs": 2, "training": {"epochs": 9, "epsilon": 1e-7}})
-    assert table == {"rounds": 3, "fraction": 0.5, "training": {"epochs": 2, "epsilon": 1e-7}}
+    assert table == {"rounds": 3, "selection": {"fraction": 0.5}, "training": {"epochs": 2, "epsilon": 1e-7}}
 
 
 def test_as_toml_converts_numpy_values_and_drops_none() -> None:

@@ -80,7 +80,8 @@ class ModelCommands:
             raise CommandError(
                 "no_such_site",
                 f"the last round has no metrics for site {command.site!r}. A site needs at least minimum_cohort "
-                "contributors, and DP rounds have no metrics per site. `fleetfed model metrics` lists the sites.",
+                "contributors (five in plain mode), and DP rounds have no metrics per site. "
+                "`fleetfed model metrics` lists the sites.",
             )
         return MetricReport(class_names=found.class_names, holdout=found.sites[command.site])
 

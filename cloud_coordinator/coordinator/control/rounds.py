@@ -9,7 +9,6 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionExecutor
@@ -18,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
@@ -172,12 +172,7 @@ class RoundCommands:
 
     def _settings(self, overrides: Table) -> RoundConfig:
         """Return the configured settings with an operator's overrides."""
-        table = {name: value for name, value in to_table(self.defaults).items() if value is not None}
-        for name, value in overrides.items():
-            if isinstance(value, dict) and name in ("training", "privacy", "quarantine", "drift"):
-                table[name] = table.get(name, {}) | value
-            else:
-                table[name] = value
+        table = config.merge(RoundConfig, to_table(self.defaults), overrides)
         return config.build(RoundConfig, table, where="round start")
 
     async def _check_plan(self, settings: RoundConfig, request: events.MeasurementRequested | None = None) -> None:

@@ -66,7 +66,7 @@ class InstructionExecutor:
             case events.PublishEnd():
                 self.publisher.end()
             case events.StoreCommit():
-                if self.machine.run.config.minimum_owners > 1:
+                if self.machine.run.config.aggregation.minimum_owners > 1:
                     self.fleet.owners |= {member.device: member.owner for member in instruction.proposal.members}
                 return [self.exchanges.commit(instruction, now)]
             case events.SendCommit(gateway):

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Literal
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     MessageReference,
     ProposalVerified,
@@ -18,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     UpdateHeader,
 )
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import Digest
@@ -62,7 +62,7 @@ class MeasurementRequested:
         """Return the settings of the requested round, given those of the run."""
         if isinstance(self.subject, LatestVersion):
             config = replace(config, metrics=self.subject.metrics or config.metrics)
-        return replace(config, fraction=self.fraction, labels=self.labels)
+        return replace(config, selection=replace(config.selection, fraction=self.fraction, labels=self.labels))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import ClassVar, Final, assert_never
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.machine.events import (
     AbortRequested,
     CertificatesRevoked,
@@ -57,6 +56,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
 )
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.machine.start_threshold import DeviceRequirement
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.states import NOT_OPENED, State
 from fleetfed.shared.errors import RejectReason

@@ -1,7 +1,7 @@
 """Quarantine devices whose updates were repeatedly outliers. Pure.
 
 Each proposal reports the outliers that its gateway left out. A device is quarantined if it was an outlier in
-``strikes`` of its last ``window`` rounds. Later plans name it, so it does not train, its gateway does not wait for it,
+too many of its recent rounds. Later plans name it, so it does not train, its gateway does not wait for it,
 and nothing that it sends counts. A quarantine does not expire. An operator must inspect and unquarantine the device.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
-from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import STRIKE_WINDOW
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count, Id, Millis, Text
@@ -60,7 +60,7 @@ class Quarantine:
     quarantined: Annotated[dict[Id, QuarantinedDevice], Length(0, limits.MAX_QUARANTINED)] = field(default_factory=dict)
 
     def add_outliers(
-        self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: int, config: QuarantineConfig
+        self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: int, limit: int
     ) -> Quarantine:
         """Return the quarantine after a round with these outliers.
 
@@ -68,9 +68,9 @@ class Quarantine:
             outliers: Maps each device to its score and the gateway that reported it.
             round: The round's number.
             now: The current time, in unix milliseconds.
-            config: The rule.
+            limit: The number of strikes after which a device is quarantined, or 0 for never.
         """
-        oldest = round - config.window
+        oldest = round - STRIKE_WINDOW
         strikes = {
             device: kept
             for device, each in self.strikes.items()
@@ -80,10 +80,10 @@ class Quarantine:
         for device, (score, gateway) in sorted(outliers.items()):
             strikes[device] = (*strikes.get(device, ()), Strike(round=round, score=score, gateway=gateway))
             count = len(strikes[device])
-            if not 0 < config.strikes <= count or device in quarantined or len(quarantined) >= limits.MAX_QUARANTINED:
+            if not 0 < limit <= count or device in quarantined or len(quarantined) >= limits.MAX_QUARANTINED:
                 continue
             scores = ", ".join(f"{strike.score:.1f}" for strike in strikes[device][-5:])
-            reason = f"an outlier in {count} of the last {config.window} rounds (scores {scores})"
+            reason = f"an outlier in {count} of the last {STRIKE_WINDOW} rounds (scores {scores})"
             quarantined[device] = QuarantinedDevice(reason=reason, since=now, round=round)
         return replace(self, strikes=strikes, quarantined=quarantined)
 
@@ -93,11 +93,11 @@ class Quarantine:
             return self
         return replace(self, quarantined={**self.quarantined, device: entry})
 
-    def add_bad_seals(self, devices: Iterable[str], *, round: int, now: int, config: QuarantineConfig) -> Quarantine:
+    def add_bad_seals(self, devices: Iterable[str], *, round: int, now: int, limit: int) -> Quarantine:
         """Return the quarantine with devices whose sealed keys do not open: one such strike is enough."""
         entry = QuarantinedDevice(reason=_BAD_SEAL, since=now, round=round)
         after = self
-        for device in sorted(set(devices) - self.quarantined.keys()) if config.strikes else ():
+        for device in sorted(set(devices) - self.quarantined.keys()) if limit else ():
             after = after.add(device, entry)
         return after
 

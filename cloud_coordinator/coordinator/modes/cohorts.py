@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 
@@ -44,7 +44,7 @@ class ShortSiteFinder:
             quarantined: Ids of the quarantined devices.
         """
         before, self._known = self._known, {}
-        if config.mode is not Mode.SECURE:
+        if config.aggregation.mode is not Mode.SECURE:
             return ()
         for gateway, listed in fleet.lists.items():
             now = _Inputs(
@@ -94,7 +94,7 @@ def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSi
             state = device.state.value
         elif device.id in now.absent:
             state = "absent"
-        elif not now.config.labels.items() <= device.labels.items():
+        elif not now.config.selection.labels.items() <= device.labels.items():
             state = "labels"
         else:
             state = _HERE if device.state is MemberState.READY else device.state.value
@@ -115,22 +115,22 @@ def _check_site(
         owner_of: The owner of each device, where it is known.
     """
     here, asleep = devices.get(_HERE, ()), devices.get(MemberState.SLEEPING.value, ())
-    expected = config.fraction * (len(here) + _AWAKE_IN_TIME * len(asleep))
+    expected = config.selection.fraction * (len(here) + _AWAKE_IN_TIME * len(asleep))
     known = [owner_of[device] for device in (*here, *asleep) if device in owner_of]
     # A device whose owner is not known yet may have a distinct owner, so it counts as one.
     owners = len(set(known)) + len(here) + len(asleep) - len(known)
-    if expected >= config.minimum_cohort and owners >= config.minimum_owners:
+    if expected >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
         return None
-    selected = int(config.fraction * len(here))
+    selected = int(config.selection.fraction * len(here))
     reasons = {state: len(each) for state, each in devices.items() if state != _HERE}
     if selected < len(here):
         reasons["not_selected"] = len(here) - selected
     return ShortSite(
         site=site,
         devices=selected,
-        needed=config.minimum_cohort,
+        needed=config.aggregation.minimum_cohort,
         owners=owners,
-        owners_needed=config.minimum_owners,
+        owners_needed=config.aggregation.minimum_owners,
         reasons=dict(sorted(reasons.items())),
         quarantined=tuple(sorted(devices.get(_QUARANTINED, ()))[:_NAMED]),
     )

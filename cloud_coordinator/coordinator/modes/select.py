@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.counters import CoordinatorCounters
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.plain import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.secure import MaskedUpdates
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
@@ -75,13 +75,15 @@ class Modes:
 
 def with_masks(plan: Plan, config: RoundConfig, seal_key: bytes) -> Plan:
     """Return a plan in the configured mode. Devices seal the seeds of their masks to ``seal_key``."""
-    return replace(plan, mode=config.mode, secure=masking_of(config, seal_key))
+    return replace(plan, mode=config.aggregation.mode, secure=masking_of(config, seal_key))
 
 
 def masking_of(config: RoundConfig, seal_key: bytes) -> SecureAggregation | None:
     """Return the masking that the settings ask for, or None for plain rounds."""
-    if config.mode is Mode.PLAIN:
+    if config.aggregation.mode is Mode.PLAIN:
         return None
     return SecureAggregation(
-        seal_key=seal_key, minimum_cohort=config.minimum_cohort, minimum_owners=config.minimum_owners
+        seal_key=seal_key,
+        minimum_cohort=config.aggregation.minimum_cohort,
+        minimum_owners=config.aggregation.minimum_owners,
     )

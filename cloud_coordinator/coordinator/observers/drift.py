@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
@@ -14,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT, DataProfile, DriftLog, profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
@@ -118,4 +118,6 @@ class DriftObserver(Observer):
     def timer(self, now: int) -> Sequence[events.Event]:
         """Request an evaluation round on the devices that train."""
         config = self.machine.run.config
-        return [events.MeasurementRequested(fraction=config.fraction, labels=config.labels, watch=True)]
+        return [
+            events.MeasurementRequested(fraction=config.selection.fraction, labels=config.selection.labels, watch=True)
+        ]

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.members.search import Roster, Search
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire import codec, limits
@@ -51,7 +51,7 @@ class InvalidSumObserver(Observer):
         """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
         wanted = list(chain(*(each.left_out(self._roster(name, config)) for name, each in self._searches.items())))
         # With too few devices, rounds would not open or would abort, even if the fault is gone.
-        if config.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum:
+        if config.selection.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum:
             return ()
         return wanted[: limits.MAX_QUARANTINED - len(self._quarantine.devices)]
 
@@ -117,7 +117,7 @@ class InvalidSumObserver(Observer):
             for each in (listed.devices if listed else ())
             if each.state in (MemberState.READY, MemberState.SLEEPING)
             and each.id not in away
-            and config.labels.items() <= each.labels.items()
+            and config.selection.labels.items() <= each.labels.items()
         }
-        cohort = math.ceil(config.minimum_cohort / (config.fraction or 1))
-        return Roster(devices=devices, cohort=cohort, owners=config.minimum_owners)
+        cohort = math.ceil(config.aggregation.minimum_cohort / (config.selection.fraction or 1))
+        return Roster(devices=devices, cohort=cohort, owners=config.aggregation.minimum_owners)

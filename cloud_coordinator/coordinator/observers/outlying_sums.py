@@ -44,7 +44,7 @@ class OutlyingSumObserver(Observer):
 def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
     """Yield each warning with the gateway that it is about, which is empty for the whole fleet."""
     norms, is_robust = result.sum.relative_norms(), result.sum.robust_mean() is not None
-    if result.config.robust is not Robust.NONE and not is_robust:
+    if result.config.aggregation.robust is not Robust.NONE and not is_robust:
         yield "", f"`robust` needs the sums of {FEWEST} direct gateways to resist a false one, but had {len(norms)}"
     for each in result.exchanges:
         if (times := norms.get(each.gateway, 0.0)) > OUTLYING_SUM:

@@ -6,12 +6,12 @@ import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -33,11 +33,11 @@ class QuarantineObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the round's strikes."""
-        number, now, config = result.record.number, result.record.closed, result.config.quarantine
+        number, now, limit = result.record.number, result.record.closed, result.config.quarantine_strikes
         bad = [device for each in result.exchanges for device in self._bad_seals(each)]
-        after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, config=config)
+        after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, limit=limit)
         outliers = self._own_devices(result.updates.outliers(result.exchanges))
-        self.quarantine.change(after.add_outliers(outliers, round=number, now=now, config=config))
+        self.quarantine.change(after.add_outliers(outliers, round=number, now=now, limit=limit))
         return Findings()
 
     def _own_devices(self, outliers: dict[str, tuple[float, str]]) -> dict[str, tuple[float, str]]:

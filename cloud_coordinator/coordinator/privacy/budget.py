@@ -11,11 +11,11 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account, Segment
 from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
@@ -96,7 +96,7 @@ class PrivacyBudget:
         analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
         plan = plan.with_train(training=replace(plan.train.training, live_statistics=False), analytics=analytics)
         plan = self._with_noise(plan, config)
-        if budget := rounds.update_budget(card.parameters):
+        if budget := rounds.aggregation.update_budget(card.parameters):
             # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
             lane_bits = plan.train.quantization.lane_bits
             sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=PRIVATE_WORDS, live=False)

@@ -19,7 +19,7 @@ from fleetfed.shared.privacy.clipping import rounded_norm
 from fleetfed.shared.privacy.counts import COUNTS_NORM
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.wire.messages import Quantization
-from fleetfed.shared.wire.privacy import Mechanism, Privacy
+from fleetfed.shared.wire.privacy import Privacy
 
 _PEAK: Final = 60.0
 """Largest coordinate, in units of the rms of a delta at the clip, that is not clipped separately."""
@@ -42,7 +42,7 @@ def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
         noise_multiplier=config.noise_multiplier or 1.0,
         max_participations=config.participations,
         min_separation=config.separation,
-        sums=config.sums if config.mechanism is Mechanism.GATEWAYS else 1,
+        sums=config.sums,
         honest=config.honest,
         epsilon=0.0,
         delta=config.delta,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.votes import consensus
@@ -55,7 +55,7 @@ class LatestModel:
         if not policy.allows_card(self.version.card_ref.digest):
             detail = f"the policy does not allow the model card of version {self.version.version}"
             raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
-        if config.metrics is not None or policy.allows_counts(config.privacy.mechanism if config.privacy else None):
+        if config.metrics is not None or policy.allows_counts(config.mechanism):
             return config
         # They must not stop the model's training. The validation set still reports them.
         return replace(config, metrics=tuple(each for each in self.card.metrics if each is Metric.PERPLEXITY))
@@ -70,7 +70,7 @@ class LatestModel:
     def reports(self, closed: ClosedRound, pooled: MetaSum) -> Reports:
         """Return the measurements in a round's summed reports."""
         votes, metrics = closed.updates.votes(closed.sum), RunMetrics(closed.config, self.card)
-        agreed = consensus(pooled, votes or (), minimum=closed.config.minimum_sums)
+        agreed = consensus(pooled, votes or (), minimum=closed.config.aggregation.minimum_sums)
         measured = metrics.of_devices(agreed, votes)
         return Reports(
             base=replace(self.version, metrics=self.version.metrics | measured),
@@ -78,5 +78,5 @@ class LatestModel:
             pooled=pooled,
             agreed=agreed,
             measured=measured,
-            of_fleet=closed.plan.eligibility.labels == self.machine.run.config.labels,
+            of_fleet=closed.plan.eligibility.labels == self.machine.run.config.selection.labels,
         )

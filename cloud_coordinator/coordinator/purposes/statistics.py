@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.round.purpose import Finish, PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.analytics import StatisticsQuery

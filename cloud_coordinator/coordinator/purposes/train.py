@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
@@ -17,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.purposes.model import LatestModel
 from fleetfed.cloud_coordinator.coordinator.round.purpose import Finish, PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import shrink_clips
@@ -80,7 +80,7 @@ class TrainingRounds(PurposeHandler):
 
     def _largest_sum(self, number: int, config: RoundConfig) -> int:
         """Return the size of a round's largest sum, which includes devices that connected during that round."""
-        if config.fraction * self.machine.fleet.devices >= config.cohort_cap:
+        if config.selection.fraction * self.machine.fleet.devices >= config.selection.cohort_cap:
             return 0
         return max((len(each.members) for each in self.context.store.exchanges(number)), default=0)
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord

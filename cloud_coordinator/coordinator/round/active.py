@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, field
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.select import Modes
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_QUARANTINE
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine.events import MeasurementRequested
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
@@ -14,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes.select import Modes
 from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret

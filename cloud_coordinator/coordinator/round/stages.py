@@ -122,7 +122,7 @@ class Rounds:
         """Show a result to the observers, archive it, and delete what only an open round needs."""
         findings = [observer.record(result) for observer in self.observers]
         report = result.record.report | {name: value for each in findings for name, value in each.report.items()}
-        self.archive.add(replace(result.record, report=report), result.exchanges, labels=result.config.labels)
+        self.archive.add(replace(result.record, report=report), result.exchanges, labels=result.config.selection.labels)
         self.context.store.drop_seals()
         self.active.close()
         return [event for each in findings for event in each.followed]

@@ -11,7 +11,7 @@ _log = logging.getLogger(__name__)
 
 WHY: Final = (
     "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Add direct gateways, "
-    "or set minimum_sums = 1 to trust every device"
+    "or set aggregation.minimum_sums = 1 to trust every device"
 )
 _SHOWN: Final = 20
 """Rounds for which a warning stays in the status."""

@@ -1,24 +1,20 @@
-"""The settings of differential privacy."""
+"""The ``[rounds.privacy]`` table, which makes rounds differentially private. It has one kind for each mechanism."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
-from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Range
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.privacy import Mechanism
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrivacyConfig:
-    """The settings in ``[rounds.privacy]``, which make every round of a run differentially private.
+class _Guarantee:
+    """The settings that all mechanisms have.
 
     Attributes:
-        mechanism: Who adds the noise. With ``coordinator``, devices must trust the coordinator to do so. With
-            ``gateways``, each leaf gateway adds it too. With ``devices``, each device adds a share.
         epsilon: The privacy budget. If a round would take any device over the budget, it is rejected and the rounds
             pause.
         delta: The delta of the (epsilon, delta) guarantee. It must be at most 1 / n^1.1 for n enrolled devices.
@@ -30,12 +26,8 @@ class PrivacyConfig:
         clip: The maximum L2 norm of a delta, in the units of the weights.
         resolution: The number of quantization levels for a typical coordinate. Fewer levels give narrower lanes but
             more rounding noise.
-        sums: With ``gateways``, the maximum number of sums that gateways reveal in one round.
-        honest: With ``devices``, the number of devices in every sum that are assumed to add their noise. It must not
-            exceed the plan's minimum cohort.
     """
 
-    mechanism: Mechanism = Mechanism.COORDINATOR
     epsilon: Annotated[float, Range(1e-3, 1000.0)] = 8.0
     delta: Annotated[float, Range(1e-15, 0.01)] = 1e-6
     participations: Annotated[int, Range(1, 1_000_000)] = 100
@@ -43,16 +35,50 @@ class PrivacyConfig:
     noise_multiplier: Annotated[float, Range(0.0, 1e6)] = 0.0
     clip: Annotated[float, Range(1e-6, 1e6)] = 1.0
     resolution: Annotated[float, Range(0.75, 1000.0)] = 8.0
-    sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 16
-    honest: Count = 0
 
-    def __post_init__(self) -> None:
-        if self.mechanism is Mechanism.DEVICES and self.honest < 2:
-            raise ConfigError(
-                "mechanism = 'devices' requires `honest` to be at least 2. Set it to the number of devices in each "
-                "sum that you trust to add noise."
-            )
-        if self.honest and self.mechanism is not Mechanism.DEVICES:
-            raise ConfigError(
-                "`honest` applies only if devices add the noise. Remove `honest`, or set mechanism = 'devices'."
-            )
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoordinatorNoise(_Guarantee):
+    """The coordinator adds the noise.
+
+    Attributes:
+        mechanism: Who adds the noise. With ``coordinator``, devices must trust the coordinator to do so. With
+            ``gateways``, each leaf gateway adds it too. With ``devices``, each device adds a share.
+    """
+
+    mechanism: Literal[Mechanism.COORDINATOR] = Mechanism.COORDINATOR
+
+    sums: ClassVar[int] = 1
+    honest: ClassVar[int] = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayNoise(_Guarantee):
+    """Each leaf gateway adds the noise, and so does the coordinator.
+
+    Attributes:
+        sums: The maximum number of sums that gateways reveal in one round.
+    """
+
+    mechanism: Literal[Mechanism.GATEWAYS] = Mechanism.GATEWAYS
+    sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 16
+
+    honest: ClassVar[int] = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceNoise(_Guarantee):
+    """Each device adds a share of the noise.
+
+    Attributes:
+        honest: The number of devices in every sum that you trust to add their noise. It must not exceed
+            ``aggregation.minimum_cohort``.
+    """
+
+    mechanism: Literal[Mechanism.DEVICES] = Mechanism.DEVICES
+    honest: Annotated[int, Range(2, limits.MAX_COHORT)]
+
+    sums: ClassVar[int] = 1
+
+
+PrivacyConfig: TypeAlias = CoordinatorNoise | GatewayNoise | DeviceNoise

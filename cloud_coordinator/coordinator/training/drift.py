@@ -21,7 +21,7 @@ from typing import Final, Self
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import DriftConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.shared.aggregate.analytics import ProfileSum
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import FLOAT32

@@ -15,7 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig, TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
@@ -48,7 +49,6 @@ _SCHEDULE: Final = frozenset(
         "interval",
         "start_when",
         "quorum_fraction",
-        "quorum_overdue",
         "quorum_minimum",
         "deadline",
         "expires",

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sums import holdout_metrics
 from fleetfed.cloud_coordinator.coordinator.training.votes import trim
@@ -17,7 +17,6 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
-from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.metric import MONITOR, NOISE, UNCONFIRMED, Metric
 
 METRICS: Final = "metrics"
@@ -58,10 +57,8 @@ class RunMetrics:
                 f"target = {self.config.target:g} is too high, because {self.monitor} cannot exceed 1. "
                 "Write 0.95 for 95 %."
             )
-        # Every update reports the model's own metric, except in a DP round.
-        return count_query(
-            self.card, [each for each in self.requested if each != self.card.metric or self.config.privacy]
-        )
+        reported = self.card.metric if self.config.reports_own_metric else None
+        return count_query(self.card, [each for each in self.requested if each != reported])
 
     def of_devices(self, meta: MetaSum, votes: Sequence[MetaSum] | None = None) -> dict[str, float]:
         """Return the metrics of a round's first version on the devices' held-out examples, by their names in a row.
@@ -70,14 +67,17 @@ class RunMetrics:
             meta: The reports of all devices together.
             votes: Those of each masked sum, which limit each metric as in `consensus`. None if no sum was masked.
         """
-        found, total = holdout_metrics(meta, self.card.metric), self._measure(meta, self._fewest)
+        found, total = (
+            holdout_metrics(meta, self.card.metric),
+            self._measure(meta, self.config.aggregation.minimum_cohort),
+        )
         each = [measure(vote.counts).values for vote in votes or () if vote.counts is not None]
         for metric in self.requested:
             if metric in total.values and metric.of_holdout not in found:
                 said = [values[metric] for values in each if metric in values]
                 found[metric.of_holdout] = trim(total.values[metric], said)
                 # The parts of a DP round's sum have no noise yet, so none of them can be a vote.
-                few = votes is not None and max(len(said), 1) < self.config.minimum_sums
+                few = votes is not None and max(len(said), 1) < self.config.aggregation.minimum_sums
                 if metric is self.monitor and (few or total.noise > MOST_NOISE):
                     found[UNCONFIRMED] = 1.0
         return found | ({NOISE: total.noise} if total.noise else {})
@@ -100,11 +100,11 @@ class RunMetrics:
         Args:
             version: The version that the devices measured.
             meta: The reports of all devices together.
-            sites: Those of each site. A site with fewer than ``minimum_cohort`` devices is left out.
+            sites: Those of each site. A site with too few devices is left out.
             validation: The latest version's metrics on the validation set, if there is one.
         """
-        cohort = self.config.minimum_cohort
-        holdout = self._holdout(version, meta, self._fewest)
+        cohort = self.config.aggregation.site_metrics_minimum
+        holdout = self._holdout(version, meta, self.config.aggregation.minimum_cohort)
         by_site = {name: self._holdout(version, each, cohort) for name, each in sites.items() if each.count >= cohort}
         measured = {name: each for name, each in sorted(by_site.items()) if each.values}
         detailed = any(each and each.per_class for each in (validation, holdout))
@@ -115,10 +115,6 @@ class RunMetrics:
             sites=measured,
             sites_total=len(measured),
         )
-
-    @property
-    def _fewest(self) -> int:
-        return self.config.minimum_cohort if self.config.mode is Mode.SECURE else 1
 
     def _measure(self, meta: MetaSum, fewest: int) -> Measurement:
         """Return the counted metrics, unless so few devices have counted that the sum would expose them."""

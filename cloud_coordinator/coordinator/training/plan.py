@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
 from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
@@ -24,18 +24,18 @@ from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Eligibility,
     EvaluatePurpose,
-    Mode,
     Plan,
     Purpose,
     Quantization,
     Quorum,
     Robust,
     TrainPurpose,
-    Weighting,
 )
 
 _SHORTEST_TRAINING: Final = 10.0
 """Seconds that devices have for training at least: cutting work in shorter rounds would save little."""
+_OVERDUE_QUORUM: Final = 0.5
+"""The fraction of the expected devices that is enough after twice the training time."""
 _NARROWEST_LANE: Final = 8
 """Leaves a small fleet room for devices that connect after the round has opened."""
 _STATISTICS_BITS: Final = 12
@@ -100,11 +100,10 @@ def training_purpose(
         )
     class_weights(config.training.class_weight, card)
     analytics = _with_counts(analytics, config, card)
-    live = config.training.live_statistics and history.rounds < config.statistics_rounds
+    live = history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, live=live)
     sketch: tuple[int, ...] = ()
-    # A DP round gets its sketch together with its lanes, in `PrivacyBudget.make_private`.
-    if (budget := config.update_budget(card.parameters)) and config.privacy is None:
+    if budget := config.narrow_lane_budget(card.parameters):
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
         quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
@@ -120,9 +119,8 @@ def training_purpose(
         training=replace(training, live_statistics=live, seconds=seconds or config.training.seconds),
         training_for=config.training_for,
         sketch=sketch,
-        robust=config.robust,
+        robust=config.aggregation.robust,
         analytics=analytics,
-        weighting=config.weighting,
     )
 
 
@@ -178,21 +176,21 @@ def make_plan(
         purpose, tiers, nonce, policy: As in `Plan`.
         quarantine: As in `Eligibility`.
     """
-    selected = config.fraction * devices
+    selected = config.selection.fraction * devices
     return Plan(
         round=number,
         eligibility=Eligibility(
-            fraction=config.fraction,
-            labels=config.labels,
-            minimum_examples=config.minimum_examples,
+            fraction=config.selection.fraction,
+            labels=config.selection.labels,
+            minimum_examples=config.selection.minimum_examples,
             quarantine=quarantine,
         ),
         quorum=Quorum(
             fraction=config.quorum_fraction,
-            overdue=config.quorum_overdue if config.quorum_fraction < 1 else 1.0,
+            overdue=_OVERDUE_QUORUM if config.quorum_fraction < 1 else 1.0,
             minimum=config.quorum_minimum,
             share=min(1.0, config.quorum_minimum / selected) if selected and config.quorum_minimum > 1 else 0.0,
-            cohort_cap=config.cohort_cap,
+            cohort_cap=config.selection.cohort_cap,
         ),
         purpose=purpose,
         wait=0.0 if isinstance(purpose, TrainPurpose) else _measuring_time(config),
@@ -217,9 +215,10 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
 
     It ignores how the devices are divided into sites, so that the division does not change the model.
     """
-    selected = config.fraction * devices
-    likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.fraction)))
-    return min(max(likely, last_sum, config.minimum_cohort), config.cohort_cap) if devices else config.cohort_cap
+    selected = config.selection.fraction * devices
+    likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.selection.fraction)))
+    cap = config.selection.cohort_cap
+    return min(max(likely, last_sum, config.aggregation.minimum_cohort), cap) if devices else cap
 
 
 def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live: bool) -> Quantization:
@@ -227,10 +226,10 @@ def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live:
     bits = max(base.clips.bits, _STATISTICS_BITS) if live and card.statistics else base.clips.bits
     return Quantization(
         bits=bits,
-        lane_bits=choose_lane_bits(bits, config.cohort_cap),
+        lane_bits=choose_lane_bits(bits, config.selection.cohort_cap),
         clips=base.clips.clips,
-        weight_cap=1 if config.weighting is Weighting.UNIFORM else config.weight_cap,
+        weight_cap=config.aggregation.weight_cap,
         statistics=card.statistics,
         usual_work=base.clips.work,
-        compared=config.mode is Mode.PLAIN or config.robust is not Robust.NONE,
+        compared=config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE,
     )

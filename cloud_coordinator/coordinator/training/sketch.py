@@ -34,7 +34,7 @@ def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: in
         needed = fixed + 8 * math.ceil(len(card.tensors) / lanes)
         raise ConfigError(
             f"update_bytes = {budget} is too small for {card.name}, which needs at least {needed} bytes. Raise "
-            "update_bytes, or remove it to use the default."
+            "aggregation.update_bytes, or remove it to use the default."
         )
     statistics = {i: card.tensors[i].size if live else 1 for i in card.statistics}
     room = max(room, sum(statistics.values()) + room // 2) if live else room

@@ -228,7 +228,7 @@ def take_step(
     """
     scheme = scheme_for(plan, card)
     # The words of the counts are left out, so that asking for metrics does not change the model.
-    words = scheme.ring.layout.n_words - (0 if plan.privacy else count_words(plan.counts))
+    words = scheme.ring.layout.n_words - (0 if scheme.counts else count_words(plan.counts))
     budget = body_size(words) if plan.train.coordinates < plan.train.dimension else 0
     try:
         usable = sums.read(total, plan)
@@ -249,7 +249,6 @@ def take_step(
             budget=budget,
             sketches=scheme.sketches,
             clip=config.patch.clip,
-            level=config.patch.level or None,
             kinds=card.kinds,
             frozen=not plan.train.training.live_statistics,
         )

@@ -40,7 +40,7 @@ def test_the_documented_example_loads(tmp_path: Path) -> None:
     [
         ("[rounds]\nexpires = 5.0\ndeadline = 6.0\n", "must be later than `deadline`"),
         ("[rounds]\ndeadline = 6.0\ntraining.seconds = 5.5\n", "Raise `deadline` to 6.6 or more"),
-        ("[rounds]\nquorum_minimum = 20\ncohort_cap = 10\n", "exceeds cohort_cap"),
+        ("[rounds]\nquorum_minimum = 20\nselection.cohort_cap = 10\n", "exceeds cohort_cap"),
         ("[patch]\nbits = 12\n", "`bits` must be 0, 16 or between 2 and 8"),
         ("[storage]\nkeep_versions = 1\n", "not between 2 and"),
         ("[rounds.training]\nepoch = 2\n", "did you mean 'epochs'"),
@@ -69,13 +69,16 @@ def test_remote_broker_without_tls_is_rejected(tmp_path: Path) -> None:
         load(tmp_path, BASE.replace("localhost", "broker.example.org") + "tls = false\n")
 
 
-SECURE = '[rounds]\nmode = "secure"\n'
+SECURE = '[rounds.aggregation]\nmode = "secure"\n'
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("minimum_cohort = 6\ncohort_cap = 5\nquorum_minimum = 5\n", r"exceeds cohort_cap \(5\), .* Raise cohort_cap"),
+        (
+            "minimum_cohort = 6\n[rounds.selection]\ncohort_cap = 5\n",
+            r"exceeds cohort_cap \(5\). Raise selection.cohort_cap",
+        ),
         ("minimum_owners = 6\n", r"minimum_owners \(6\) exceeds minimum_cohort \(5\), .* Raise minimum_cohort"),
         ("minimum_cohort = 1\n", "not between 2 and"),
         ('robust = "mean"\n', "robust"),
@@ -87,11 +90,28 @@ def test_invalid_secure_settings_are_rejected_with_a_remedy(tmp_path: Path, text
 
 
 def test_secure_only_settings_are_rejected_in_plain_mode(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"needs secure aggregation. Set .* = .*, or set mode = 'secure'"):
-        load(tmp_path, BASE + '[rounds]\nmode = "plain"\nupdate_bytes = 4000\n')
+    with pytest.raises(ConfigError, match=r"use rounds.aggregation.update_bytes with mode = 'secure'"):
+        load(tmp_path, BASE + '[rounds.aggregation]\nmode = "plain"\nupdate_bytes = 4000\n')
 
 
 def test_valid_secure_aggregation_settings_load(tmp_path: Path) -> None:
     text = 'minimum_cohort = 20\nrobust = "trimmed_mean"\n'
     rounds = load(tmp_path, BASE + SECURE + text).rounds
-    assert (rounds.minimum_cohort, rounds.robust.value) == (20, "trimmed_mean")
+    assert (rounds.aggregation.minimum_cohort, rounds.aggregation.robust.value) == (20, "trimmed_mean")
+
+
+@pytest.mark.parametrize(
+    ("text", "place"),
+    [
+        ("[rounds]\nfraction = 0.5", "rounds.selection.fraction"),
+        ("[rounds.training]\ndeadline = 5", "rounds.deadline"),
+        ("[rounds.selection]\nrobust = 'median'", "rounds.aggregation.robust"),
+        ("[rounds.privacy]\nsums = 4", "rounds.privacy.sums with mechanism = 'gateways'"),
+        ("[tasks.camera.rounds]\nmode = 'plain'", "tasks.camera.rounds.aggregation.mode"),
+    ],
+)
+def test_key_in_the_wrong_table_or_kind_gets_an_error_that_names_its_place(
+    tmp_path: Path, text: str, place: str
+) -> None:
+    with pytest.raises(ConfigError, match=f"no such setting here; use {place}$"):
+        load(tmp_path, BASE + text)

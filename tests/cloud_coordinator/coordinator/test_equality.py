@@ -14,18 +14,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.wire.messages import Mode, Weighting
+from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
 
 DEVICES = [f"d{i}" for i in range(7)]
 
 
 async def version_of(
-    directory: Path, parts: Sequence[Sequence[str]], rounds: int = 1, weighting: Weighting = Weighting.EXAMPLES
+    directory: Path, parts: Sequence[Sequence[str]], rounds: int = 1, weight_cap: int = 50
 ) -> list[bytes]:
-    world = World(
-        directory, rounds=plain_rounds(weight_cap=50, start_when=len(DEVICES), rounds=rounds, weighting=weighting)
-    )
+    world = World(directory, rounds=plain_rounds(weight_cap=weight_cap, start_when=len(DEVICES), rounds=rounds))
     gateways = [ScriptedGateway(world.fleet, f"g{i}", devices) for i, devices in enumerate(parts)]
     await world.join(*gateways)
     for number in range(rounds):
@@ -45,7 +43,7 @@ async def test_model_is_bit_identical_with_one_two_or_three_gateways(tmp_path: P
 
 async def test_uniform_and_weighted_means_give_different_models(tmp_path: Path) -> None:
     weighted = await version_of(tmp_path / "w", [DEVICES])
-    plain = await version_of(tmp_path / "p", [DEVICES], weighting=Weighting.UNIFORM)
+    plain = await version_of(tmp_path / "p", [DEVICES], weight_cap=1)
     assert weighted[1:] == plain[1:]
     assert weighted[0] != plain[0]
 

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from fleetfed_testing.coordinator_harness import World, plain_rounds
+from fleetfed_testing.coordinator_harness import World, plain_rounds, round_config
 from fleetfed_testing.scraping import complete, parsed
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from prometheus_client import generate_latest
 
 from fleetfed.cloud_coordinator.coordinator import monitoring
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import catalog
 from fleetfed.shared.monitoring.catalog import of_role
@@ -23,7 +23,7 @@ from fleetfed.shared.monitoring.failures import MODES
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.session import SessionStatistics
-from fleetfed.shared.wire.messages import MemberState, Mode, Weighting
+from fleetfed.shared.wire.messages import MemberState, Mode
 from fleetfed.shared.wire.topics import Verb
 
 _STATISTICS: dict[str, Any] = dict.fromkeys(SessionStatistics.__dataclass_fields__, 0)
@@ -139,7 +139,7 @@ async def test_aborted_round_updates_failure_and_abort_metrics(worlds: Callable[
 
 
 async def test_masked_sums_are_counted_as_revealed_or_failed(worlds: Callable[..., World]) -> None:
-    rounds = RoundConfig(mode=Mode.SECURE, minimum_cohort=3, cohort_cap=20, weight_cap=50, interval=5.0)
+    rounds = round_config(mode=Mode.SECURE, minimum_cohort=3, cohort_cap=20, weight_cap=50, interval=5.0)
     world = worlds(rounds=rounds)
     gateways = [ScriptedGateway(world.fleet, name, [f"{name}{i}" for i in range(4)]) for name in ("a", "b")]
     await world.join(*gateways)
@@ -163,8 +163,8 @@ async def test_masked_sums_are_counted_as_revealed_or_failed(worlds: Callable[..
 
 async def test_dp_round_exports_the_spent_epsilon(worlds: Callable[..., World]) -> None:
     pytest.importorskip("dp_accounting")
-    privacy = PrivacyConfig(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
-    world = worlds(rounds=plain_rounds(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, interval=5.0))
+    privacy = CoordinatorNoise(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
+    world = worlds(rounds=plain_rounds(cohort_cap=20, privacy=privacy, interval=5.0))
     assert look(world).value("fleetfed_privacy_epsilon") == 0
     assert look(world).value("fleetfed_privacy_epsilon_limit") == 8.0
     gateway = ScriptedGateway(world.fleet, "north", [f"d{number}" for number in range(8)])

@@ -13,7 +13,6 @@ import pytest
 from fleetfed_testing.open_round import NORTH, SOUTH, members, reasons
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Mode, Revocations
@@ -80,7 +79,7 @@ async def test_proposal_with_too_many_exclusions_is_not_committed(opened: Any) -
 @pytest.mark.parametrize("strikes", [0, 3])
 async def test_devices_with_invalid_seals_are_quarantined_after_one_round(opened: Any, strikes: int) -> None:
     """Three that may not be left out would keep the other seven from ever being added up."""
-    round_ = await opened(quarantine=QuarantineConfig(strikes=strikes))
+    round_ = await opened(quarantine_strikes=strikes)
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:3]]
     forged = replace(round_.update("n9", change=spoiled).message.header, signature=bytes(64)).encode()
     commit = await round_.propose(round_.north, [*bad, forged, *round_.headers(*NORTH[3:])])

@@ -45,7 +45,7 @@ from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Outcome, PatchRef, Plan, Quantization, Receipt, RoundEnd, Weighting
+from fleetfed.shared.wire.messages import Outcome, PatchRef, Plan, Quantization, Receipt, RoundEnd
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
@@ -166,7 +166,7 @@ def versions() -> tuple[Any, ...]:
 
 def plans(masked: bool) -> tuple[Plan, Plan]:
     """One for each version; made for each life, whose deadlines they have."""
-    private = {"secure": FLEET.secure(), "privacy": NOISY, "weighting": Weighting.UNIFORM, "quantization": UNIFORM}
+    private = {"secure": FLEET.secure(), "privacy": NOISY, "quantization": UNIFORM}
     changes: dict[str, Any] = private if masked else {}
     one, _, two, _ = versions()
     return plan_for(CARD, one, round_=1, **changes), plan_for(CARD, two, round_=2, **changes)

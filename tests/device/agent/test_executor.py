@@ -13,14 +13,7 @@ from fleetfed_testing.device_site import CARD, Site
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.analytics import StatisticsQuery
-from fleetfed.shared.wire.messages import (
-    DeclineReason,
-    Eligibility,
-    Outcome,
-    Quantization,
-    Training,
-    Weighting,
-)
+from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Outcome, Quantization, Training
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 
@@ -34,7 +27,7 @@ def noisy_plan() -> dict[str, Any]:
         delta=1e-6,
     )
     quantization = Quantization(bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=1)
-    return {"privacy": noisy, "quantization": quantization, "weighting": Weighting.UNIFORM}
+    return {"privacy": noisy, "quantization": quantization}
 
 
 def test_decline_of_a_dp_round_omits_the_example_count(site: Site) -> None:

@@ -7,7 +7,6 @@ from fleetfed_testing.training_jobs import CARD, plan, signed, trained
 
 from fleetfed.device import update
 from fleetfed.shared.aggregate.body import decode_body
-from fleetfed.shared.wire.messages import Weighting
 
 
 def test_update_is_quantized_and_weighted_as_the_plan_specifies() -> None:
@@ -21,8 +20,8 @@ def test_update_is_quantized_and_weighted_as_the_plan_specifies() -> None:
     assert abs(values.mean() - 1.4) < 0.05
 
 
-def test_update_weight_follows_the_weighting_scheme_of_the_plan() -> None:
+def test_update_weight_is_the_number_of_examples_up_to_the_cap_of_the_plan() -> None:
     rng = np.random.default_rng(1)
     few = update.prepare(trained(examples=20), signed(plan()), CARD, rng=rng)
-    same = update.prepare(trained(examples=20), signed(plan(weighting=Weighting.UNIFORM)), CARD, rng=rng)
-    assert (few.weight, same.weight) == (20, 50)
+    many = update.prepare(trained(examples=70), signed(plan()), CARD, rng=rng)
+    assert (few.weight, many.weight) == (20, 50)

@@ -31,7 +31,7 @@ from fleetfed.shared.system.files import Disk
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Quantization, Quorum, Weighting
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Quantization, Quorum
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 CARD = small_model()[1]
@@ -66,7 +66,6 @@ def plan_of(mechanism: Mechanism, **given: Any) -> Plan:
         quorum=Quorum(cohort_cap=10),
         mode=Mode.PLAIN if secure is None else Mode.SECURE,
         secure=secure,
-        weighting=Weighting.UNIFORM,
         opened=1,
         deadline=2,
         expires=3,

@@ -17,7 +17,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Weighting
+from fleetfed.shared.wire.messages import DeclineReason, Mode
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 SIZES = tuple(each.size for each in CARD.tensors)
@@ -84,7 +84,7 @@ def dp_job(mechanism: Mechanism, *, has_floor: bool, **asked: Any) -> TrainingJo
     privacy = Privacy(
         mechanism=mechanism, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
     )
-    return replace(job(**SECURE, **asked, privacy=privacy, weighting=Weighting.UNIFORM), has_floor=has_floor)
+    return replace(job(**SECURE, **asked, privacy=privacy), has_floor=has_floor)
 
 
 FAILURES = [trained(0.0), trained(1e-12), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")]

@@ -50,9 +50,9 @@ def test_a_large_update_keeps_more_weight_if_it_cannot_be_an_outlier(compared: b
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("weighting", ["examples", "uniform"])
+@pytest.mark.parametrize("weight_cap", [1000, 1])
 @pytest.mark.parametrize("batches", [0, 90])
-def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weighting: str, batches: int) -> None:
+def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weight_cap: int, batches: int) -> None:
     data = digits()
     x, y = data.x, data.y
     devices = [(x[at : at + 20], y[at : at + 20]) for at in (0, 20, 40)] + [(x[60:1260], y[60:1260])]
@@ -69,7 +69,7 @@ def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weightin
         learning_rate=0.003,
         seconds=batches,
         time_budget_factor=0,
-        weighting=weighting,
+        weight_cap=weight_cap,
         # With two sites of two, the rule trims nothing, and only turns on the simulated norm check.
         robust="median",
         device_labels={"d-01": {"site": "north"}, "d-02": {"site": "north"}},

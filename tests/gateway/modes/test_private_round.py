@@ -17,7 +17,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.privacy.mechanism import LEAST_SIGMA
 from fleetfed.shared.round_scheme import derive_scheme
-from fleetfed.shared.wire.messages import Quantization, Weighting
+from fleetfed.shared.wire.messages import Quantization
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 PRIVACY = Privacy(
@@ -46,7 +46,6 @@ class PrivateRound(MaskedGatewayRound):
     async def open(self) -> Self:
         self._plan |= {
             "privacy": PRIVACY,
-            "weighting": Weighting.UNIFORM,
             "quantization": Quantization(bits=8, lane_bits=32, clips=(1.0,) * len(self.fleet.sizes), weight_cap=1),
         }
         await super().open()

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tensorflow
 
 EXACT: dict[str, Any] = {
     "mode": "plain",
-    "weighting": "uniform",
+    "weight_cap": 1,
     "clips": {"bits": 16, "first_bits": 16},
     "patch": {"bits": 16},
 }

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.modes.select import masking_of
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.models import zoo
 from fleetfed.sdk.local import topology
 from fleetfed.sdk.local.privacy import Level, choose, level_of
@@ -20,9 +20,12 @@ def test_updates_are_masked_unless_the_user_chooses_plain_rounds() -> None:
     tree = topology.plan(devices=10, gateways=2, tiers=1)
     private = choose("", tree, fraction=1.0)
     assert (private.level, private.minimum_cohort, private.note) == (Level.SECURE, 5, "")
-    assert private.rounds(tree) == {"mode": "secure", "minimum_cohort": 5, "cohort_cap": 10}
+    assert private.rounds(tree) == {
+        "aggregation": {"mode": "secure", "minimum_cohort": 5},
+        "selection": {"cohort_cap": 10},
+    }
     lonely = topology.plan(devices=3, gateways=2, tiers=1)
-    assert choose("plain", lonely, fraction=1.0).rounds(lonely) == {"mode": "plain"}
+    assert choose("plain", lonely, fraction=1.0).rounds(lonely) == {"aggregation": {"mode": "plain"}}
     assert "sums of only 3" in choose("", topology.plan(devices=6, gateways=2, tiers=1), fraction=1.0).note
 
 

@@ -90,9 +90,7 @@ def test_a_corrupt_file_and_an_unusable_path_are_rejected(tmp_path: Path) -> Non
             run(1, checkpoint=unusable)
 
 
-@pytest.mark.parametrize(
-    "settings", [{"server": HeavyBall()}, {"weighting": "uniform", "privacy": {"epsilon": 8.0, "participations": 5}}]
-)
+@pytest.mark.parametrize("settings", [{"server": HeavyBall()}, {"privacy": {"epsilon": 8.0, "participations": 5}}])
 def test_settings_incompatible_with_checkpoints_are_rejected(tmp_path: Path, settings: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="`checkpoint` cannot be combined with"):
         run(checkpoint=tmp_path / "kept", **settings)

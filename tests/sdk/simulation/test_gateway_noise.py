@@ -28,7 +28,6 @@ def noise_variance(**privacy: Any) -> float:
         device_labels={name: {"site": str(number % SITES)} for number, name in enumerate(names)},
         trainer=lambda *_: Fixed(trained()),
         privacy={"noise_multiplier": 1.0, "clip": 0.1, "participations": 1, **privacy},
-        weighting="uniform",
         minimum_cohort=4,
         patch={"bits": 16},
         progress=False,

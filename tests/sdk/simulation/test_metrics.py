@@ -113,9 +113,7 @@ def test_wrong_metrics_are_rejected(settings: dict[str, Any], message: str) -> N
 def test_dp_rounds_report_noisy_metrics_for_the_same_budget(trained: Run, sketch: dict[str, Any]) -> None:
     def private(noise: float, **given: Any) -> Run:
         privacy = {"noise_multiplier": noise, "epsilon": 1000, "participations": 1}
-        return run(
-            1, replace(trained, history=[]), [(X, Y)] * 40, privacy=privacy, weighting="uniform", **sketch, **given
-        )
+        return run(1, replace(trained, history=[]), [(X, Y)] * 40, privacy=privacy, **sketch, **given)
 
     exact = trained.evaluate(*held_out([(X, Y)], 0.2))
     (quiet,), (plain,) = private(0.03, monitor="accuracy").history, private(0.03).history

@@ -26,6 +26,6 @@ def test_a_rule_withstands_a_device_that_turns_the_mean(
     def trainer(device: str, data: Any) -> Fixed:
         return Fixed(trained(lie if device == "d-01" else 0.01, examples=50))
 
-    result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, **settings)
+    result = run(1, trainer=trainer, weight_cap=1, patch={"bits": 16}, **settings)
     assert result.history[0]["contributors"] == contributors
     assert step_of(result) == pytest.approx(step, abs=0.002)

@@ -38,7 +38,7 @@ def test_robust_rules_limit_the_effect_of_a_sign_flipping_device(rule: dict[str,
     def trainer(device: str, data: Any) -> Fixed:
         return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
 
-    result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, **rule)
+    result = run(1, trainer=trainer, weight_cap=1, patch={"bits": 16}, **rule)
     assert step_of(result) == pytest.approx(step, abs=0.002)
 
 
@@ -78,7 +78,7 @@ def test_invalid_pace_return_value_raises_config_error(pace: float) -> None:
             "robust": "median",
             "device_labels": {name: {"site": f"s{at % 3}"} for at, name in enumerate(PARTS)},
         },
-        {"weighting": "uniform", "privacy": {"epsilon": 1000, "noise_multiplier": 0.06, "participations": 4}},
+        {"privacy": {"epsilon": 1000, "noise_multiplier": 0.06, "participations": 4}},
     ],
     ids=["fedavg", "momentum", "robust", "privacy"],
 )

@@ -59,10 +59,10 @@ def test_a_model_of_four_weights_converges(seed: int) -> None:
 def test_dp_rounds_spend_epsilon_until_device_budgets_are_exhausted() -> None:
     privacy = {"noise_multiplier": 5.0, "participations": 2, "clip": 0.1, "epsilon": 8.0}
     with pytest.warns(UserWarning, match="privacy_budget"):
-        result = run(3, privacy=privacy, weighting="uniform")
+        result = run(3, privacy=privacy)
     assert 0 < result.history[0]["epsilon"] < result.history[1]["epsilon"] < 8
     with pytest.raises(ConfigError, match="cannot be continued"):
-        run(1, result, privacy=privacy, weighting="uniform")
+        run(1, result, privacy=privacy)
 
 
 async def test_recorded_rounds_returns_coordinator_plans_and_contributors(world: World, north: ScriptedGateway) -> None:

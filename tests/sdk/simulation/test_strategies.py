@@ -91,7 +91,7 @@ def test_scaffold_in_tflite_corrects_a_device_toward_the_fleet_step() -> None:
     """With one step on all examples, a corrected device moves as the whole fleet did in the round before."""
     data = {"a": (X[:16], Y[:16]), "b": (X[16:32], Y[16:32])}
     settings: dict[str, Any] = {"data": data, "holdout": 0, "momentum": 0, "learning_rate": 0.003, **EXACT}
-    settings["weighting"] = "uniform"
+    settings["weight_cap"] = 1
     first = run(1, scaffold=True, **settings)
     step = weights(first) - weights(as_run("digits"))
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import TrainingConfig
 from fleetfed.shared.config import build
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.compiled import OptimizerSettings, as_schedule

@@ -34,7 +34,7 @@ from fleetfed.shared.privacy.mechanism import (
 )
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Robust, Weighting
+from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Robust
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 SIZES = (700, 300)
@@ -68,7 +68,6 @@ def plan_of(private: Privacy, *, cohort: int = 50, **given: Any) -> Plan:
         "quorum": Quorum(cohort_cap=cohort),
         "mode": Mode.PLAIN if secure is None else Mode.SECURE,
         "secure": secure,
-        "weighting": Weighting.UNIFORM,
         "privacy": private,
     }
     return flat_plan(
@@ -220,7 +219,7 @@ def test_a_dp_sum_with_a_wrong_count_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"weighting": Weighting.EXAMPLES}, "uniform"),
+        ({"quantization": Quantization(bits=8, lane_bits=32, clips=(1.0, 1.0), weight_cap=2)}, "uniform"),
         ({"robust": Robust.MEDIAN}, "other devices' updates"),
         ({"privacy": privacy(clip=5.0)}, "rounding error"),
         ({"privacy": privacy(noise_multiplier=0.01)}, "supported range"),

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.shared.wire.messages import MemberState, Optimizer, Presence, Training, TrainingFor, Weighting
+from fleetfed.shared.wire.messages import MemberState, Optimizer, Presence, Training, TrainingFor
 
 PLAN = SignedFleet().plan()[0]
 
@@ -17,9 +17,6 @@ PLAN = SignedFleet().plan()[0]
 @pytest.mark.parametrize(("examples", "weight"), [(0, 1), (40, 40), (101, 100)])
 def test_a_weight_is_between_1_and_the_cap(examples: int, weight: int) -> None:
     assert PLAN.train.weight_of(examples) == weight
-    assert (
-        changed_plan(PLAN, weighting=Weighting.UNIFORM).train.weight_of(examples) == PLAN.train.quantization.weight_cap
-    )
 
 
 def test_first_matching_training_override_applies_including_zero_values() -> None:

@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.trust.policy import UNRESTRICTED
-from fleetfed.shared.wire.messages import Mode
-from fleetfed_testing.coordinator_harness import World, plain_rounds
+from fleetfed_testing.coordinator_harness import World, plain_rounds, round_config, with_cohort
 from fleetfed_testing.open_round import NORTH, SOUTH, Open
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
@@ -45,10 +44,10 @@ async def opened(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
     made: list[World] = []
 
     async def make(owners: dict[str, str] | None = None, **changes: Any) -> Open:
-        settings: dict[str, Any] = {"mode": Mode.SECURE, "minimum_cohort": 3, "weight_cap": 50, "start_when": 14}
+        settings: dict[str, Any] = {"weight_cap": 50, "start_when": 14, **changes}
         fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
         fleet.owners |= owners or {}
-        world = World(tmp_path / str(len(made)), fleet=fleet, rounds=plain_rounds(**{**settings, **changes}))
+        world = World(tmp_path / str(len(made)), fleet=fleet, rounds=round_config(**with_cohort(3, settings)))
         made.append(world)
         north, south = ScriptedGateway(fleet, "north", NORTH), ScriptedGateway(fleet, "south", SOUTH)
         await world.join(north, south)

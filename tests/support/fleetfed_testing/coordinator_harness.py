@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import PlainConfig, SecureConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
+from fleetfed.sdk.settings import nest
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.control.commands import OPERATIONS, ModelFile, UploadPart
 from fleetfed.shared.control.states import State
@@ -85,7 +88,19 @@ class Sent:
 
 def plain_rounds(**settings: Any) -> RoundConfig:
     """Return settings for plain rounds, unless ``mode`` is given: most tests use too few devices for a cohort."""
-    return RoundConfig(**{"mode": Mode.PLAIN, **settings})
+    return round_config(**{"mode": Mode.PLAIN, **settings})
+
+
+def round_config(*, mode: str = Mode.SECURE, **settings: Any) -> RoundConfig:
+    """Return round settings, with those of ``selection`` and ``aggregation`` given as keyword arguments."""
+    table, kind = nest(settings), SecureConfig if mode == Mode.SECURE else PlainConfig
+    selection, aggregation = SelectionConfig(**table.pop("selection", {})), kind(**table.pop("aggregation", {}))
+    return RoundConfig(selection=selection, aggregation=aggregation, **table)
+
+
+def with_cohort(cohort: int, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return keyword arguments for rounds, with this default for ``minimum_cohort`` unless the rounds are plain."""
+    return {**settings} if settings.get("mode") == Mode.PLAIN else {"minimum_cohort": cohort, **settings}
 
 
 class World:

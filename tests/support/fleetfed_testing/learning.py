@@ -8,7 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of

@@ -18,6 +18,7 @@ import pytest
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
@@ -26,7 +27,9 @@ from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FleetDirectory, Settings
+from fleetfed.sdk.settings import nest
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.config import merge
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
@@ -81,7 +84,7 @@ class LocalFleet:
         path: where everything is written.
         devices, gateways, tiers: as for `fleetfed demo`.
         trainer: one of `fleetfed_testing.trainers`.
-        rounds: changes to the coordinator's ``[rounds]``.
+        rounds: changes to the round settings, by the names that `simulate` takes.
         seed: the devices' ``run.seed``; 0 for none.
         engine: the broker; None for the embedded one.
         width: of the model, which has five times as many weights.
@@ -123,14 +126,14 @@ class LocalFleet:
         self.others = [f"{layout.HOST}:{port}" for port in others]
         self.model = write_model(self.directory.path / "model", width=width)
         self.card = ModelCard.decode(self.model.with_suffix(".card").read_bytes())
+        mode = (rounds or {}).get("mode", "plain" if plain else "secure")
         self.settings = Settings(
             model=self.model,
             validation=None,
             data={place.id: {} for place in self.tree.devices},
             rounds={
-                **({"mode": "plain"} if plain else {}),
-                "minimum_cohort": cohort,
-                "weighting": "uniform",
+                **({"mode": mode} if mode == "plain" else {"minimum_cohort": cohort}),
+                "weight_cap": 1,
                 "deadline": PATIENCE,
                 "expires": 2 * PATIENCE,
                 "start_when": devices,
@@ -176,7 +179,7 @@ class LocalFleet:
 
     def add_task(self, task: str, **rounds: Any) -> LocalFleet:
         """Configure a named task with the default task's model and trainer, for all devices; call it before `start`."""
-        own = {"model": {"file": self.model}, "rounds": {**self.settings.rounds, **rounds}}
+        own = {"model": {"file": self.model}, "rounds": merge(RoundConfig, nest(self.settings.rounds), nest(rounds))}
         self.settings.tables.setdefault("tasks", {})[task] = own
         joined = {**self.settings.device.get("tasks", {}), task: {"trainer": self.settings.device.get("trainer", "")}}
         self.settings = dataclasses.replace(self.settings, device={**self.settings.device, "tasks": joined})
@@ -259,7 +262,7 @@ class LocalFleet:
     async def begin(self, rounds: int = 1, **settings: Any) -> None:
         """Ask for rounds."""
         assert self._client is not None
-        await self._client.request(Command.ROUND_START, {"rounds": rounds, **settings})
+        await self._client.request(Command.ROUND_START, nest({"rounds": rounds, **settings}))
 
     async def ask(self, command: Command, **arguments: Any) -> dict[str, Any]:
         """Ask the coordinator for something."""

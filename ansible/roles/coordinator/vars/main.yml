@@ -1,15 +1,23 @@
 ---
 coordinator_shipped: "{{ common_prefix }}/current/lib/python3*/site-packages/fleetfed/models/zoo"
 coordinator_policy: "{{ fleetfed_policy | default({}) }}"
+coordinator_mode: >-
+  {{ coordinator_settings.rounds.aggregation.mode
+     | default('secure' if 'secure' in coordinator_policy.modes | default(['secure']) else 'plain') }}
+coordinator_aggregation:
+  plain:
+    mode: plain
+  secure: >-
+    {{ coordinator_policy | dict2items | selectattr('key', 'in', ['minimum_cohort', 'minimum_owners']) | items2dict
+       | combine({'mode': 'secure'}) }}
 coordinator_base:
   identity: identity
   state: state
   broker: "{{ common_broker }}"
   model:
     file: model.tflite
-  rounds: >-
-    {{ coordinator_policy | dict2items | selectattr('key', 'in', ['minimum_cohort', 'minimum_owners']) | items2dict
-       | combine({'mode': 'secure' if 'secure' in coordinator_policy.modes | default(['secure']) else 'plain'}) }}
+  rounds:
+    aggregation: "{{ coordinator_aggregation[coordinator_mode] }}"
 coordinator_held_out:
   validation:
     path: validation.npz

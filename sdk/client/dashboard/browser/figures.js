@@ -50,7 +50,8 @@ function bytesFigure() {
 }
 
 function privacyFigure() {
-  const { mode, privacy } = shown.settings;
+  const { aggregation, privacy } = shown.settings;
+  const mode = aggregation?.mode;
   if (privacy) {
     // Before the first private round nothing is spent; rounds without noise have no number.
     const { epsilon = 0, delta = privacy.delta, rounds_without_privacy: without } = shown.privacy;

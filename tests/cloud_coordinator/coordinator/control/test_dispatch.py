@@ -27,9 +27,9 @@ async def test_unknown_command_error_names_it_and_suggests_upgrade(world: World)
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"frction": 0.5}, "did you mean 'fraction'"),
-        ({"fraction": 1.5}, "not between 0 and 1"),
-        ({"fraction": "all"}, "expected float, found str"),
+        ({"selection": {"frction": 0.5}}, "did you mean 'fraction'"),
+        ({"selection": {"fraction": 1.5}}, "not between 0 and 1"),
+        ({"selection": {"fraction": "all"}}, "expected float, found str"),
         ({"training": {"epochs": 0}}, "training.epochs"),
         ({"deadline": 10.0, "expires": 5.0}, "must be later than `deadline`"),
         ({"rounds": True}, "expected int, found bool"),

@@ -13,7 +13,7 @@ async def test_quarantine_that_drops_site_below_minimum_cohort_is_reported(world
     north = ScriptedGateway(world.fleet, "north", [f"n{number}" for number in range(5)])
     south = ScriptedGateway(world.fleet, "south", [f"s{number}" for number in range(5)])
     await world.join(north, south)
-    await world.ask(Command.ROUND_START, mode="secure", minimum_cohort=5, rounds=1)
+    await world.ask(Command.ROUND_START, rounds=1, aggregation={"mode": "secure", "minimum_cohort": 5})
     await world.run_round(north, south)
 
     def told() -> list[tuple[str, int, tuple[str, ...]]]:
@@ -28,7 +28,7 @@ async def test_quarantine_that_drops_site_below_minimum_cohort_is_reported(world
     await world.pass_time(1_000)
     assert told() == [("north", 4, ("n3",))]
     assert (await world.ask(Command.ROUND_STATUS)).result["below_cohort"] == [site]
-    started = await world.ask(Command.ROUND_START, mode="secure", minimum_cohort=5, rounds=1)
+    started = await world.ask(Command.ROUND_START, rounds=1, aggregation={"mode": "secure", "minimum_cohort": 5})
     assert started.result["below_cohort"] == [site]
     assert (await world.ask(Command.FLEET_UNQUARANTINE, id="n3")).error == ""
     await world.pass_time(1_000)

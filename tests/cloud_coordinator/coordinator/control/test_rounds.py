@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.coordinator_harness import World, facts
+from fleetfed_testing.coordinator_harness import World, facts, plain_rounds, round_config
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.control.states import State
+from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command, Mode, Outcome
 from fleetfed.shared.wire.topics import Verb
@@ -27,7 +29,12 @@ async def test_coordinator_is_idle_until_round_start(world: World, north: Script
 
 
 async def test_start_arguments_override_config_and_survive_restart(world: World, north: ScriptedGateway) -> None:
-    arguments: dict[str, Any] = {"fraction": 0.5, "training": {"epochs": 4}, "deadline": 5.0, "expires": 6.0}
+    arguments: dict[str, Any] = {
+        "selection": {"fraction": 0.5},
+        "training": {"epochs": 4},
+        "deadline": 5.0,
+        "expires": 6.0,
+    }
     assert (await world.ask(Command.ROUND_START, **arguments)).error == ""
     plan, _, _ = world.plan()
     assert (plan.eligibility.fraction, plan.train.training.epochs) == (0.5, 4)
@@ -96,13 +103,13 @@ async def test_start_that_violates_the_policy_is_rejected(world: World, north: S
     )
     for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SECURE, "minimum_cohort is 5")):
         before = facts(world)
-        answer = await world.ask(Command.ROUND_START, mode=mode)
+        answer = await world.ask(Command.ROUND_START, aggregation={"mode": mode})
         assert answer.error == "below_policy"
         assert words in answer.detail
         assert "every device would decline" in answer.detail
         assert facts(world) == before
-        assert (await world.ask(Command.ROUND_CHECK, mode=mode)).error == "below_policy"
-    answer = await world.ask(Command.ROUND_START, mode="secure", minimum_cohort=20)
+        assert (await world.ask(Command.ROUND_CHECK, aggregation={"mode": mode})).error == "below_policy"
+    answer = await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 20})
     assert answer.error == ""
     assert world.plan()[0].policy == 7
     assert north.name == "north"
@@ -127,9 +134,11 @@ async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World,
 
 
 async def test_minimum_cohort_above_cohort_cap_is_rejected(world: World, north: ScriptedGateway) -> None:
-    answer = await world.ask(Command.ROUND_START, mode="secure", minimum_cohort=6, cohort_cap=5)
+    answer = await world.ask(
+        Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 6}, selection={"cohort_cap": 5}
+    )
     assert answer.error == "invalid"
-    assert "Raise cohort_cap" in answer.detail
+    assert "Raise selection.cohort_cap" in answer.detail
     assert state(world) is State.IDLE
     assert north.name == "north"
 
@@ -137,7 +146,7 @@ async def test_minimum_cohort_above_cohort_cap_is_rejected(world: World, north: 
 async def test_rounds_declined_by_all_devices_report_reason_then_pause(
     world: World, north: ScriptedGateway, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await world.ask(Command.ROUND_START, rounds=1, labels={"class": "pi5"})
+    await world.ask(Command.ROUND_START, rounds=1, selection={"labels": {"class": "pi5"}})
     for tried in range(1, 11):
         plan, plan_hash, _ = world.plan()
         assert plan.round == tried
@@ -151,3 +160,15 @@ async def test_rounds_declined_by_all_devices_report_reason_then_pause(
     assert "round 10: aborted: only 0 of 1 required contributors; 3 declined: labels (3)" in caplog.text
     assert state(world) is State.PAUSED
     assert answer["waiting_for"].startswith("an operator: 10 rounds in a row were aborted: only 0 of 1")
+
+
+async def test_override_that_switches_the_mode_keeps_the_settings_that_both_modes_have(tmp_path: Path) -> None:
+    configured = round_config(minimum_cohort=3, weight_cap=7, fraction=0.5, labels={"ward": "1"})
+    world = World(tmp_path, autostart=False, rounds=configured)
+    await world.join()
+    answer = await world.ask(Command.ROUND_CHECK, aggregation={"mode": "plain"}, selection={"labels": {"arm": "b"}})
+    expected = plain_rounds(weight_cap=7, fraction=0.5, labels={"arm": "b"})
+    assert answer.result == to_table(expected)
+    answer = await world.ask(Command.ROUND_CHECK, aggregation={"mode": "plain", "minimum_cohort": 3})
+    assert "use aggregation.minimum_cohort with mode = 'secure'" in answer.detail
+    await world.close()

@@ -28,10 +28,13 @@ async def test_status_reports_round_history_across_restart(world: World, north: 
 async def test_status_reports_mode_and_counts_of_a_secure_round(world: World) -> None:
     gateway = ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(6)])
     await world.join(gateway)
-    settings: dict[str, Any] = {"mode": "secure", "minimum_cohort": 3, "rounds": 1}
+    settings: dict[str, Any] = {"aggregation": {"mode": "secure", "minimum_cohort": 3}, "rounds": 1}
     assert (await world.ask(Command.ROUND_START, **settings)).error == ""
     await world.run_round(gateway)
     status = (await world.ask(Command.ROUND_STATUS)).result
-    assert (status["settings"]["mode"], status["settings"]["minimum_cohort"]) == ("secure", 3)
+    assert (status["settings"]["aggregation"]["mode"], status["settings"]["aggregation"]["minimum_cohort"]) == (
+        "secure",
+        3,
+    )
     row = status["history"][-1]
     assert (row["mode"], row["committed"], row["contributors"]) == ("secure", 6, 6)

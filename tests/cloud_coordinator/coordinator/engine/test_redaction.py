@@ -46,8 +46,8 @@ async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: 
         rounds=4,
         metrics=["recall"],
         monitor=monitor,
-        minimum_cohort=2,
         drift={"rounds": 1, "interval": 0},
+        aggregation={"mode": "secure", "minimum_cohort": 2, "minimum_sums": 1},
     )
     for _ in range(4):
         await world.run_round(north)

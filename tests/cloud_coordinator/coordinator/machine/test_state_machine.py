@@ -11,11 +11,11 @@ from fleetfed_testing.coordinator_harness import plain_rounds
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, Event, RunRequest
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
@@ -46,7 +46,7 @@ def opened_round(instruction: events.OpenRound, now: int) -> Round:
         opened=now,
         expires=now + 900_000,
         minimum=instruction.config.quorum_minimum,
-        cohort_cap=instruction.config.cohort_cap,
+        cohort_cap=instruction.config.selection.cohort_cap,
         awaited=instruction.awaited,
     )
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
 from fleetfed.cloud_coordinator.coordinator.members.quarantine import Quarantine, QuarantinedDevice
 from fleetfed.shared.wire import codec, limits
-
-CONFIG = QuarantineConfig(strikes=3, window=10)
 
 
 def struck(*rounds: int, device: str = "d-1") -> Quarantine:
     known = Quarantine()
     for number in rounds:
-        known = known.add_outliers({device: (4.5, "g-1")}, round=number, now=1000 * number, config=CONFIG)
+        known = known.add_outliers({device: (4.5, "g-1")}, round=number, now=1000 * number, limit=3)
     return known
 
 
@@ -20,24 +17,24 @@ def test_three_strikes_within_the_window_quarantine_a_device() -> None:
     assert not struck(1, 2).quarantined
     entry = struck(1, 2, 9).quarantined["d-1"]
     assert (entry.since, entry.round, entry.by) == (9000, 9, "")
-    assert entry.reason == "an outlier in 3 of the last 10 rounds (scores 4.5, 4.5, 4.5)"
+    assert entry.reason == "an outlier in 3 of the last 20 rounds (scores 4.5, 4.5, 4.5)"
 
 
 def test_strikes_expire_outside_the_window() -> None:
-    assert not struck(1, 2, 12).quarantined
-    assert Quarantine() == struck(1).add_outliers({}, round=11, now=0, config=CONFIG)
+    assert not struck(1, 2, 22).quarantined
+    assert Quarantine() == struck(1).add_outliers({}, round=21, now=0, limit=3)
 
 
 def test_unquarantined_device_starts_with_no_strikes() -> None:
     known = struck(1, 2, 3).remove("d-1")
     assert known == Quarantine()
-    assert not known.add_outliers({"d-1": (9.0, "g-1")}, round=4, now=0, config=CONFIG).quarantined
+    assert not known.add_outliers({"d-1": (9.0, "g-1")}, round=4, now=0, limit=3).quarantined
 
 
 def test_zero_strikes_setting_disables_automatic_quarantine() -> None:
     known = Quarantine()
     for number in range(20):
-        known = known.add_outliers({"d-1": (99.0, "g-1")}, round=number, now=0, config=QuarantineConfig(strikes=0))
+        known = known.add_outliers({"d-1": (99.0, "g-1")}, round=number, now=0, limit=0)
     assert not known.quarantined
 
 

@@ -8,12 +8,12 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
-SETTINGS = plain_rounds(weight_cap=50, start_when=3, quarantine=QuarantineConfig(strikes=2, window=5))
+SETTINGS = plain_rounds(weight_cap=50, start_when=3, quarantine_strikes=2)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ async def test_outlier_report_for_another_gateways_device_is_ignored(
 ) -> None:
     south = ScriptedGateway(world.fleet, "south", ["x", "y"])
     await world.join(south)
-    await world.ask(Command.ROUND_START, rounds=4, quarantine={"strikes": 1})
+    await world.ask(Command.ROUND_START, rounds=4, quarantine_strikes=1)
     plan, plan_hash, ring = world.plan()
     for gateway, outliers in ((north, {"x": 99.0}), (south, {})):
         headers = [

@@ -5,20 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.coordinator_harness import World, round_config, with_cohort
 from fleetfed_testing.scripted_gateway import ScriptedGateway, contribution_of
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_table
-from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
 
 DEVICES = [f"d{i}" for i in range(12)]
 
 
 def secure_settings(**changes: Any) -> RoundConfig:
-    values: dict[str, Any] = {"mode": Mode.SECURE, "minimum_cohort": 3, "weight_cap": 50, "start_when": len(DEVICES)}
-    return RoundConfig(**{**values, **changes})
+    values: dict[str, Any] = {"weight_cap": 50, "start_when": len(DEVICES)}
+    return round_config(**with_cohort(3, values | changes))
 
 
 def last_round(world: World) -> dict[str, Any]:

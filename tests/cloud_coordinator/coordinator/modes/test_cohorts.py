@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing.coordinator_harness import round_config
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Mode, Presence, ShortSite
 
-SECURE = RoundConfig(mode=Mode.SECURE, minimum_cohort=5)
+SECURE = round_config(mode=Mode.SECURE, minimum_cohort=5)
 NORTH = tuple(DeviceSummary(id=f"d-{number}", site="north", state=MemberState.READY) for number in range(1, 6))
 DEVICE_COUNT = DeviceCount(site="north", level=0, devices=5, ready=5, sleeping=0, lost=0)
 
@@ -30,7 +30,7 @@ def fleet_of(
 
 
 def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
-    return ShortSiteFinder().find(fleet, replace(SECURE, **settings), quarantined=frozenset(quarantined))
+    return ShortSiteFinder().find(fleet, round_config(**settings), quarantined=frozenset(quarantined))
 
 
 def test_site_with_enough_devices_is_not_reported() -> None:
@@ -111,7 +111,7 @@ def test_result_follows_quarantine_config_and_fleet_changes() -> None:
     assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
     assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}))
     assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
-    assert cohorts.find(fleet, replace(SECURE, minimum_cohort=6), quarantined=nobody)
+    assert cohorts.find(fleet, round_config(minimum_cohort=6), quarantined=nobody)
     fleet.update_devices("g", DeviceList(devices=NORTH[1:]))
     assert cohorts.find(fleet, SECURE, quarantined=nobody)
     fleet.expel("g")

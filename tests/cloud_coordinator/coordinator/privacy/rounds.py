@@ -9,15 +9,14 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.noising import PrivateSums
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.trust.policy import UNRESTRICTED
-from fleetfed.shared.wire.messages import Weighting
 
 
 def settings(privacy: PrivacyConfig, **given: Any) -> RoundConfig:
-    return plain_rounds(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, **given)
+    return plain_rounds(cohort_cap=20, privacy=privacy, **given)
 
 
 async def world_of(

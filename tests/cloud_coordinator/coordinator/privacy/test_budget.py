@@ -10,15 +10,15 @@ import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
 
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
-from fleetfed.shared.wire.messages import Command, Weighting
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
+from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.privacy.rounds import world_of
 
 pytest.importorskip("dp_accounting")
 
 
 async def test_round_over_budget_pauses_the_run_until_budget_is_raised(tmp_path: Path) -> None:
-    privacy = PrivacyConfig(noise_multiplier=5.0, epsilon=1.3, participations=100)
+    privacy = CoordinatorNoise(noise_multiplier=5.0, epsilon=1.3, participations=100)
     world, gateway = await world_of(tmp_path, privacy)
     for _ in range(2):
         await world.run_round(gateway)
@@ -45,7 +45,7 @@ async def test_round_over_budget_pauses_the_run_until_budget_is_raised(tmp_path:
 
 
 async def test_aborted_round_still_counts_against_the_privacy_budget(tmp_path: Path) -> None:
-    world, gateway = await world_of(tmp_path, PrivacyConfig(participations=10))
+    world, gateway = await world_of(tmp_path, CoordinatorNoise(participations=10))
     await world.ask(Command.ROUND_ABORT)
     await world.ask(Command.ROUND_RESUME)
     await world.pass_time(10_000)
@@ -67,8 +67,8 @@ async def test_dp_accounting_is_imported_off_the_event_loop(tmp_path: Path, monk
         return real()
 
     monkeypatch.setattr(accounting, "load", load)
-    world, _ = await world_of(tmp_path, PrivacyConfig(participations=10))
-    private = plain_rounds(weighting=Weighting.UNIFORM, privacy=PrivacyConfig())
+    world, _ = await world_of(tmp_path, CoordinatorNoise(participations=10))
+    private = plain_rounds(privacy=CoordinatorNoise())
     await world.coordinator.privacy.prepare(plain_rounds(), private)
     await world.coordinator.privacy.prepare(plain_rounds())
     await world.ask(Command.ROUND_PAUSE)

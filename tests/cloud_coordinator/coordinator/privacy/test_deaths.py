@@ -12,16 +12,15 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.privacy import noising
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.wire.messages import Weighting
 from fleetfed.shared.wire.topics import Verb
 
 pytest.importorskip("dp_accounting")
 
 ROUNDS = 2
-PRIVACY = PrivacyConfig(participations=4, noise_multiplier=9.0, epsilon=8.0)
+PRIVACY = CoordinatorNoise(participations=4, noise_multiplier=9.0, epsilon=8.0)
 
 
 async def drive(directory: Path, fuse: Fuse) -> int:
@@ -29,7 +28,7 @@ async def drive(directory: Path, fuse: Fuse) -> int:
     store, blobs = fused(fuse)
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     gateway = ScriptedGateway(fleet, "north", ["a", "b", "c"])
-    settings = plain_rounds(rounds=ROUNDS, weighting=Weighting.UNIFORM, cohort_cap=20, start_when=3, privacy=PRIVACY)
+    settings = plain_rounds(rounds=ROUNDS, cohort_cap=20, start_when=3, privacy=PRIVACY)
     world = World(directory, fleet=fleet, start=False, store=store, blobs=blobs, rounds=settings)
     proposals: dict[bytes, SignedMessage] = {}
     reveals: dict[bytes, SignedMessage] = {}

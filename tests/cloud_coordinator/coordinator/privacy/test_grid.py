@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,20 +10,25 @@ import pytest
 from fleetfed_testing.plans import flat_plan
 
 from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import (
+    CoordinatorNoise,
+    DeviceNoise,
+    GatewayNoise,
+    PrivacyConfig,
+)
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.config import build
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.clipping import clip_and_round, squared_norm
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.messages import Mode, Plan, Quorum, Weighting
+from fleetfed.shared.wire.messages import Mode, Plan, Quorum
 from fleetfed.shared.wire.privacy import Mechanism
 
 pytest.importorskip("dp_accounting")
 
-EXTRA: dict[Mechanism, dict[str, Any]] = {
-    Mechanism.COORDINATOR: {},
-    Mechanism.GATEWAYS: {},
-    Mechanism.DEVICES: {"honest": 20},
+KINDS: dict[Mechanism, PrivacyConfig] = {
+    each.mechanism: each for each in (CoordinatorNoise(), GatewayNoise(), DeviceNoise(honest=20))
 }
 
 
@@ -42,7 +48,6 @@ def plan_of(settings: PrivacyConfig, *, sizes: tuple[int, ...] = (3000, 62), coh
         quorum=Quorum(cohort_cap=cohort),
         mode=Mode.PLAIN if secure is None else Mode.SECURE,
         secure=secure,
-        weighting=Weighting.UNIFORM,
         opened=1,
         deadline=2,
         expires=3,
@@ -54,7 +59,7 @@ def plan_of(settings: PrivacyConfig, *, sizes: tuple[int, ...] = (3000, 62), coh
 @pytest.mark.parametrize("mechanism", list(Mechanism))
 @pytest.mark.parametrize("dimension", [70, 3062, 582_026])
 def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimension: int) -> None:
-    settings = PrivacyConfig(mechanism=mechanism, clip=0.7, **EXTRA[mechanism])
+    settings = replace(KINDS[mechanism], clip=0.7)
     plan = plan_of(settings, sizes=(dimension - 7, 7))
     scheme = derive_scheme(plan, (dimension - 7, 7))
     assert scheme.ring.capacity >= 100
@@ -73,13 +78,13 @@ def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimensio
 
 
 def test_explicit_noise_multiplier_is_kept_and_its_epsilon_reported() -> None:
-    privacy = privacy_of(PrivacyConfig(noise_multiplier=5.0, participations=50), 582_026)
+    privacy = privacy_of(CoordinatorNoise(noise_multiplier=5.0, participations=50), 582_026)
     assert privacy.noise_multiplier == 5.0
     assert privacy.epsilon == pytest.approx(7.286, abs=2e-3)
 
 
 def test_plan_clip_includes_the_rounding_margin() -> None:
-    privacy = privacy_of(PrivacyConfig(resolution=0.75), 10_000)
+    privacy = privacy_of(CoordinatorNoise(resolution=0.75), 10_000)
     assert privacy.clip > 0.75 * 100 * 1.2
 
 
@@ -87,9 +92,9 @@ def test_plan_clip_includes_the_rounding_margin() -> None:
     ("change", "says"),
     [
         ({"mechanism": Mechanism.DEVICES}, "honest"),
-        ({"honest": 4}, "`honest` applies only"),
+        ({"honest": 4}, "use privacy.honest with mechanism = 'devices'"),
     ],
 )
 def test_settings_that_contradict_each_other_are_rejected(change: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
-        PrivacyConfig(**change)
+        build(RoundConfig, {"privacy": change}, where="test")

@@ -8,7 +8,11 @@ import pytest
 
 from fleetfed.cloud_coordinator.coordinator.privacy import planner
 from fleetfed.cloud_coordinator.coordinator.privacy.planner import PlannedFleet
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import (
+    CoordinatorNoise,
+    DeviceNoise,
+    GatewayNoise,
+)
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.privacy import Mechanism
 
@@ -17,7 +21,7 @@ FLEET = PlannedFleet(devices=2000, cohort=200, rounds=100, parameters=6090)
 
 
 def test_planned_noise_matches_dp_accounting() -> None:
-    found = planner.plan(PrivacyConfig(participations=16), FLEET)
+    found = planner.plan(CoordinatorNoise(participations=16), FLEET)
     assert found["noise_multiplier"] == pytest.approx(dpa.get_sigma_gaussian(8.0, 1e-6) * 4, rel=2e-3)
     assert 7.9 < found["epsilon"] <= 8.0
     # One coordinate of the mean: z * clip / cohort, but for what rounding adds.
@@ -29,12 +33,12 @@ def test_planned_noise_matches_dp_accounting() -> None:
 
 
 def test_plan_reports_the_threat_model_of_each_mechanism() -> None:
-    for mechanism, extra, knows in (
-        (Mechanism.COORDINATOR, {}, "exact sums"),
-        (Mechanism.GATEWAYS, {}, "gateway's noise"),
-        (Mechanism.DEVICES, {"honest": 160}, "devices' noise"),
+    for config, knows in (
+        (CoordinatorNoise(participations=12), "exact sums"),
+        (GatewayNoise(participations=12), "gateway's noise"),
+        (DeviceNoise(participations=12, honest=160), "devices' noise"),
     ):
-        found = planner.plan(PrivacyConfig(mechanism=mechanism, participations=12, **extra), FLEET)
+        found = planner.plan(config, FLEET)
         rows = {row["who"]: row["learns"] for row in found["adversaries"]}
         assert set(rows) == {
             "device owner",
@@ -47,19 +51,19 @@ def test_plan_reports_the_threat_model_of_each_mechanism() -> None:
         assert knows in rows["coordinator"]
         assert "every update" in rows["gateway and coordinator"]
         # This one runs in plain mode too, where nothing is encrypted to anybody.
-        plain = mechanism is Mechanism.COORDINATOR
+        plain = config.mechanism is Mechanism.COORDINATOR
         assert ("plain mode" in rows["gateway"]) == ("plain mode" in rows["broker"]) == plain
         assert ("brokers" in found["honest"]) == plain
 
 
 def test_larger_budget_gives_lower_noise_to_signal_ratio() -> None:
-    rows = planner.compare(PrivacyConfig(participations=16), FLEET)
+    rows = planner.compare(CoordinatorNoise(participations=16), FLEET)
     ratios = [row["noise_to_signal_run"] for row in rows]
     assert ratios == sorted(ratios, reverse=True)
 
 
 def test_planner_warns_about_weak_privacy_settings() -> None:
-    loose = planner.plan(PrivacyConfig(participations=2, delta=1e-3, separation=50, epsilon=20.0), FLEET)
+    loose = planner.plan(CoordinatorNoise(participations=2, delta=1e-3, separation=50, epsilon=20.0), FLEET)
     text = " ".join(loose["warnings"])
     for word in ("delta", "average", "must skip 49 rounds", "too large to be a meaningful guarantee"):
         assert word in text

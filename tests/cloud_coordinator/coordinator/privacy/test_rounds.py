@@ -12,11 +12,14 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import (
+    CoordinatorNoise,
+    DeviceNoise,
+    GatewayNoise,
+)
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.wire.messages import Command, Mode, Weighting
-from fleetfed.shared.wire.privacy import Mechanism
+from fleetfed.shared.wire.messages import Command, Mode
 from tests.cloud_coordinator.coordinator.privacy.rounds import noise_key, world_of
 
 pytest.importorskip("dp_accounting")
@@ -35,7 +38,7 @@ def moved(world: World, version: int) -> np.ndarray:
 
 
 async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path) -> None:
-    privacy = PrivacyConfig(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
+    privacy = CoordinatorNoise(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
     world, gateway = await world_of(tmp_path, privacy)
     await world.run_round(gateway)
     step = moved(world, 2)
@@ -59,7 +62,7 @@ async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path)
 
 
 async def test_noise_key_survives_restart_and_differs_between_rounds(tmp_path: Path) -> None:
-    world, gateway = await world_of(tmp_path, PrivacyConfig(noise_multiplier=20.0))
+    world, gateway = await world_of(tmp_path, CoordinatorNoise(noise_multiplier=20.0))
     keys = []
     for _ in range(2):
         keys.append(noise_key(world))
@@ -77,10 +80,10 @@ async def test_noise_key_survives_restart_and_differs_between_rounds(tmp_path: P
 
 async def test_privacy_status_counts_rounds_without_dp(tmp_path: Path) -> None:
     """What they showed of a device is covered by no epsilon, so it must not look as if it were."""
-    world, gateway = await world_of(tmp_path, PrivacyConfig(participations=10))
+    world, gateway = await world_of(tmp_path, CoordinatorNoise(participations=10))
     assert (await world.ask(Command.ROUND_STATUS)).result["privacy"]["rounds_without_privacy"] == 0
     await world.close()
-    world = World(tmp_path / "mixed", fleet=world.fleet, rounds=plain_rounds(weighting=Weighting.UNIFORM, rounds=2))
+    world = World(tmp_path / "mixed", fleet=world.fleet, rounds=plain_rounds(rounds=2))
     plain = ScriptedGateway(world.fleet, "north", gateway.devices)
     await world.join(plain)
     for _ in range(2):
@@ -97,7 +100,7 @@ async def test_missing_dp_accounting_pauses_rounds_with_install_hint(
         raise ImportError(name)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    world, _ = await world_of(tmp_path, PrivacyConfig())
+    world, _ = await world_of(tmp_path, CoordinatorNoise())
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert status["state"] == "paused"
     assert "fleetfed[privacy]" in status["waiting_for"]
@@ -108,12 +111,11 @@ async def test_missing_dp_accounting_pauses_rounds_with_install_hint(
 @pytest.mark.parametrize(
     ("given", "says"),
     [
-        ({"weighting": Weighting.EXAMPLES}, "uniform"),
-        ({"privacy": PrivacyConfig(mechanism=Mechanism.DEVICES, honest=4)}, "secure"),
-        ({"privacy": PrivacyConfig(mechanism=Mechanism.GATEWAYS)}, "secure"),
+        ({"privacy": DeviceNoise(honest=4)}, "secure"),
+        ({"privacy": GatewayNoise()}, "secure"),
         (
             {
-                "privacy": PrivacyConfig(mechanism=Mechanism.DEVICES, honest=9),
+                "privacy": DeviceNoise(honest=9),
                 "mode": Mode.SECURE,
                 "minimum_cohort": 5,
             },
@@ -123,6 +125,6 @@ async def test_missing_dp_accounting_pauses_rounds_with_install_hint(
     ],
 )
 def test_settings_that_break_the_dp_guarantee_are_rejected(given: dict[str, Any], says: str) -> None:
-    defaults: dict[str, Any] = {"weighting": Weighting.UNIFORM, "privacy": PrivacyConfig()}
+    defaults: dict[str, Any] = {"privacy": CoordinatorNoise()}
     with pytest.raises(ConfigError, match=says):
         plain_rounds(**(defaults | given))

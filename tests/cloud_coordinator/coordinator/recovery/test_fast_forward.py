@@ -10,11 +10,11 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.signed_fleet import T0
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
-from fleetfed.shared.wire.messages import Command, Weighting
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns, train
 
@@ -24,8 +24,8 @@ def retained(world: World, what: Broadcast) -> bytes:
 
 
 def private() -> RoundConfig:
-    privacy = PrivacyConfig(epsilon=8.0, noise_multiplier=9.0, participations=20)
-    return plain_rounds(privacy=privacy, weighting=Weighting.UNIFORM)
+    privacy = CoordinatorNoise(epsilon=8.0, noise_multiplier=9.0, participations=20)
+    return plain_rounds(privacy=privacy)
 
 
 @pytest.mark.slow

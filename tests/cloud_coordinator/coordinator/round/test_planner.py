@@ -44,7 +44,7 @@ async def test_client_selection_always_reaches_quorum_minimum(tmp_path: Path) ->
 async def test_too_small_fraction_is_reported_before_a_round_opens(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     await world.join(ScriptedGateway(world.fleet, "north", [f"d-{number}" for number in range(10)]))
-    waits = (await world.ask(Command.ROUND_START, fraction=0.01, quorum_minimum=5)).result["waiting_for"]
+    waits = (await world.ask(Command.ROUND_START, quorum_minimum=5, selection={"fraction": 0.01})).result["waiting_for"]
     assert "fraction = 0.01 selects too few" in waits
     assert "A version needs 5" in waits
     assert world.coordinator.machine.state is State.WAITING

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.learning import Examples, learn
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.small_models import small_model, with_output
 
-from fleetfed.cloud_coordinator.coordinator.config import DriftConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, measure_drift
 from fleetfed.shared.aggregate.analytics import ProfileSum
 from fleetfed.shared.model.card import Input, Task

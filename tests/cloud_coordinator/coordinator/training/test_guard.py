@@ -11,7 +11,7 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import with_output, write_model
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training import guard
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
@@ -134,12 +134,15 @@ async def test_divergence_report_names_newly_enabled_dp_noise_as_the_cause(
     pytest.importorskip("dp_accounting")
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.95, 0.1))
     await rounds(world, north, 5)
-    private: dict[str, Any] = {"weighting": "uniform", "privacy": {"noise_multiplier": 20.0, "participations": 10}}
+    private: dict[str, Any] = {
+        "aggregation": {"weight_cap": 1},
+        "privacy": {"noise_multiplier": 20.0, "participations": 10},
+    }
     await rounds(world, north, 1, **private)
     told = await waiting_for(world)
     assert "Suspected cause: the DP noise" in told
     assert "`fleetfed privacy plan`" in told
-    assert "weighting" not in told
+    assert "weight_cap" not in told
     await rounds(world, north, 1, **private)
     await rounds(world, north, 1, training={"learning_rate": 9.0}, **private)
     assert "Suspected cause: training.learning_rate" in await waiting_for(world), "the last good round had noise too"

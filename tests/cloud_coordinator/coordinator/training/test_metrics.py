@@ -8,11 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.coordinator_harness import World, round_config
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.world_client import WorldClient
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.states import State
@@ -91,7 +90,7 @@ async def test_early_stopping_survives_a_restart_and_releases_the_best_version(t
 
 @pytest.mark.parametrize(("sites", "recall"), [(3, 0.5), (2, 0.75)])
 async def test_one_masked_sum_cannot_reach_the_target(tmp_path: Path, sites: int, recall: float) -> None:
-    world = World(tmp_path, autostart=False, rounds=RoundConfig(minimum_cohort=2, weight_cap=50))
+    world = World(tmp_path, autostart=False, rounds=round_config(minimum_cohort=2, weight_cap=50))
     gateways = [ScriptedGateway(world.fleet, f"s{i}", [f"a{i}", f"b{i}"]) for i in range(sites)]
     for index, gateway in enumerate(gateways):
         gateway.answers = finding(0.5 if index else 1.0)
@@ -108,7 +107,7 @@ async def test_one_masked_sum_cannot_reach_the_target(tmp_path: Path, sites: int
 async def test_the_report_has_the_pooled_value_and_the_history_the_limited_one(
     tmp_path: Path, command: Command
 ) -> None:
-    world = World(tmp_path, autostart=False, rounds=RoundConfig(minimum_cohort=2, weight_cap=50))
+    world = World(tmp_path, autostart=False, rounds=round_config(minimum_cohort=2, weight_cap=50))
     gateways = [ScriptedGateway(world.fleet, f"s{i}", [f"a{i}", f"b{i}"]) for i in range(3)]
     for gateway, correct in zip(gateways, (1, 8, 9), strict=True):
         gateway.correct = correct
@@ -126,11 +125,12 @@ async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fleetfed.cloud_coordinator.coordinator.control.models._MAX_SITES", 1)
-    world, north = await started(tmp_path)
-    south = ScriptedGateway(world.fleet, "south", ["d", "e"], below={"west": ["f"]})
-    east = ScriptedGateway(world.fleet, "east", ["g", "h"])
-    await world.join(south, east)
-    await world.ask(Command.ROUND_START, rounds=1, minimum_cohort=3)
+    world = World(tmp_path, autostart=False)
+    north = ScriptedGateway(world.fleet, "north", list("abcde"))
+    south = ScriptedGateway(world.fleet, "south", list("fghi"), below={"west": ["j"]})
+    east = ScriptedGateway(world.fleet, "east", list("klmn"))
+    await world.join(north, south, east)
+    await world.ask(Command.ROUND_START, rounds=1)
     await world.run_round(north, south, east)
     north.answers, south.answers, east.answers = finding(0.9), finding(0.3), finding(0.6)
     assert "has no metric error" in (await world.ask(Command.ROUND_EVALUATE, metrics=["error"])).detail
@@ -142,10 +142,10 @@ async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     report = await ask_metrics(client)
     assert {name: each.values["recall"] for name, each in report.sites.items()} == {"north": 0.9, "south+1": 0.3}
     assert report.holdout is not None
-    assert (report.holdout.devices, report.holdout.matrix[0]) == (8, (480, 320, 0, 0, 0))
+    assert (report.holdout.devices, report.holdout.matrix[0]) == (14, (840, 560, 0, 0, 0))
     site = (await ask_metrics(client, site="north")).holdout
     assert site is not None
-    assert site.matrix[0] == (270, 30, 0, 0, 0)
+    assert site.matrix[0] == (450, 50, 0, 0, 0)
     with pytest.raises(RejectedError, match="at least minimum_cohort"):
         await ask_metrics(client, site="east")
     await world.close()

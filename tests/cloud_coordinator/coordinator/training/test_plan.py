@@ -10,7 +10,7 @@ from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -57,7 +57,7 @@ def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, last_sum: in
 def test_statistics_are_learned_in_a_models_first_rounds_and_then_frozen() -> None:
     assert [plan_of(rounds).train.training.live_statistics for rounds in range(4)] == [True, True, False, False]
     assert [plan_of(rounds, statistics_rounds=1).train.training.live_statistics for rounds in range(2)] == [True, False]
-    assert not plan_of(training=TrainingConfig(live_statistics=False)).train.training.live_statistics
+    assert not plan_of(statistics_rounds=0).train.training.live_statistics
 
 
 def test_plan_specifies_statistics_tensors_and_starting_version() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.config import default_budget
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import default_budget
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.lanes import LaneLayout

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.coordinator_harness import round_config
 from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
@@ -20,7 +21,6 @@ from fleetfed.cloud_coordinator.coordinator.config import (
     OptimizerConfig,
     OptimizerName,
     PatchConfig,
-    RoundConfig,
 )
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
@@ -52,8 +52,8 @@ BASE = VersionRecord(
     clips=CLIPS,
 )
 PLAN = make_plan(
-    RoundConfig(weight_cap=50),
-    training_purpose(RoundConfig(weight_cap=50), base=BASE, card=CARD, history=History(since=1, rounds=0)),
+    round_config(weight_cap=50),
+    training_purpose(round_config(weight_cap=50), base=BASE, card=CARD, history=History(since=1, rounds=0)),
     number=1,
     tiers=1,
     now=1,

@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.coordinator_harness import World, round_config
 from fleetfed_testing.scripted_gateway import ScriptedGateway, Update, contribution_of
 
-from fleetfed.cloud_coordinator.coordinator.config import DriftConfig, ReleaseConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
@@ -61,7 +62,7 @@ class Site(ScriptedGateway):
 
 class Fleet:
     def __init__(self, directory: Path, count: int, *, every: int = 1, **rounds: Any) -> None:
-        settings = RoundConfig(mode=Mode.SECURE, start_when=5 * count, **rounds)
+        settings = round_config(mode=Mode.SECURE, start_when=5 * count, **rounds)
         self.world = World(directory, rounds=settings, release=ReleaseConfig(every=every))
         self.sites = [Site(self.world.fleet, f"g{i}", [f"d{i}-{j}" for j in range(5)]) for i in range(count)]
 

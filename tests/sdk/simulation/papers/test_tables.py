@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, OptimizerConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, OptimizerConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.sdk.settings import rounds_table
 from fleetfed.sdk.simulation.papers.tables import PAPERS
 from fleetfed.shared import config

@@ -1,0 +1,196 @@
+"""The ``[rounds]`` table, and the rules between the tables in it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Final
+
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import AggregationConfig, SecureConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.compiled import OptimizerSettings
+from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.fields import Fraction
+from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Robust, TrainingFor
+from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.privacy import Mechanism
+
+Seconds = Annotated[float, Range(0.0, 30 * 86400.0)]
+
+STRIKE_WINDOW: Final = 20
+"""The number of rounds for which an outlier update counts against its device."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SelectionConfig:
+    """The ``[rounds.selection]`` table: which devices take part in a round.
+
+    Attributes:
+        fraction: The probability that each device is selected for a round.
+        labels: The labels that a device must have to take part.
+        minimum_examples: The minimum number of training examples that a device needs to take part.
+        cohort_cap: The maximum number of updates in one gateway's sum, including those from gateways below it. A
+            gateway with more devices selects a different subset in each round.
+    """
+
+    fraction: Fraction = 1.0
+    labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
+    minimum_examples: Annotated[int, Range(1, 1e12)] = 1
+    cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT)] = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DriftConfig:
+    """The limits from which the devices' data count as different from those of the active release.
+
+    Attributes:
+        labels: The threshold for label drift, as the fraction of all labels that have changed class.
+        inputs: The threshold for changes in an input channel's mean and standard deviation, in standard deviations.
+        rounds: The number of consecutive rounds above a threshold before drift is reported.
+        interval: The number of seconds between the evaluation rounds that check for drift after a run has finished. 0
+            disables these rounds.
+        retrain: Whether detected drift restarts a finished run with the same settings.
+    """
+
+    labels: Fraction = 0.1
+    inputs: Annotated[float, Range(0.0, 1e9)] = 0.4
+    rounds: Annotated[int, Range(1, 1000)] = 3
+    interval: Seconds = 6 * 3600.0
+    retrain: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingConfig(OptimizerSettings, LocalWork):
+    """The ``[rounds.training]`` table."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundConfig:
+    """The settings of rounds; `fleetfed round start` can change any of them for the rounds that it starts.
+
+    Attributes:
+        rounds: The number of rounds to complete. Aborted rounds do not count. 0 means no limit.
+        metrics: The metrics to report in addition to the model's own, such as ``["recall", "auc"]``. Defaults to those
+            that the model was compiled with. Devices then add counts of their predictions to each update, which a
+            gateway can read in plain mode. See docs/how-to/metrics.md.
+        monitor: The metric that decides the target, releases and early stopping. It is measured on the validation set
+            if there is one, and otherwise on the devices' held-out examples. Defaults to the model's own metric:
+            ``accuracy``, ``error`` for regression, or ``loss`` for a custom loss or several outputs.
+        target: The value of ``monitor`` at which the run finishes, such as 0.95. 0 means no target.
+        early_stopping: The number of rounds without a better ``monitor`` after which the run finishes. 0 disables early
+            stopping.
+        interval: The pause between rounds, in seconds.
+        start_when: The number of devices that must be ready or asleep before a round opens. The threshold drops when
+            devices are revoked or have been offline for more than 15 seconds.
+        quorum_fraction: The fraction of the expected devices that must answer before a leaf gateway closes the round.
+            After twice the training time, half are enough unless a missing device is asleep. 1 waits for every device.
+        quorum_minimum: The minimum number of contributors in the whole fleet for a round to produce a version.
+        time_budget_factor: The training time limit, as a multiple of the previous round's median training time.
+            Stragglers send their partial work when the time is up. 0 means no limit. To set a fixed time, use
+            ``training.seconds``.
+        deadline: The time in seconds from when a round opens until leaf gateways close it.
+        expires: The time in seconds from when a round opens until the coordinator closes it.
+        selection: Which devices take part (``[rounds.selection]``).
+        training: The training settings for the devices.
+        training_for: Training settings for devices with specific labels (``[[rounds.training_for]]``). Each device uses
+            the first table whose ``labels`` it matches.
+        statistics_rounds: The number of initial rounds in which a new model's batch normalization statistics are
+            updated. They are frozen afterwards. Higher values reduce accuracy if sensors differ. 0 keeps the model's
+            original statistics, which is always the case with differential privacy.
+        aggregation: How updates are summed (``[rounds.aggregation]``).
+        privacy: The differential privacy settings (``[rounds.privacy]``). If omitted, no noise is added.
+        quarantine_strikes: The number of outlier updates in 20 rounds after which a device is quarantined. A single
+            undecryptable sealed key also triggers quarantine. 0 disables automatic quarantine.
+        drift: The drift detection settings (``[rounds.drift]``). Each update then includes a label histogram and input
+            statistics, which a gateway can read in plain mode. Disabled if omitted.
+        stop_at_divergence: Whether to pause the rounds and republish the last good version when the model loses most of
+            what it has learned. If false, the rounds continue and a warning is logged.
+    """
+
+    rounds: Annotated[int, Range(0, 1_000_000)] = 0
+    metrics: Annotated[tuple[Metric, ...], Length(0, 16)] | None = None
+    monitor: Metric | None = None
+    target: Annotated[float, Range(0.0, 1e30)] = 0.0
+    early_stopping: Annotated[int, Range(0, 1_000_000)] = 0
+    interval: Seconds = 0.0
+    start_when: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    quorum_fraction: Fraction = 0.8
+    quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    time_budget_factor: Annotated[float, Range(0.0, 1000.0)] = 1.5
+    deadline: Annotated[float, Range(0.05, 30 * 86400.0)] = 600.0
+    expires: Annotated[float, Range(0.1, 30 * 86400.0)] = 900.0
+    selection: SelectionConfig = field(default_factory=SelectionConfig)
+    training: TrainingConfig = field(default_factory=TrainingConfig)
+    training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
+    statistics_rounds: Annotated[int, Range(0, 1000)] = 2
+    aggregation: AggregationConfig = field(default_factory=SecureConfig)
+    privacy: PrivacyConfig | None = None
+    quarantine_strikes: Annotated[int, Range(0, STRIKE_WINDOW)] = 3
+    drift: DriftConfig | None = None
+    stop_at_divergence: bool = True
+
+    def __post_init__(self) -> None:
+        if self.expires <= self.deadline:
+            raise ConfigError(
+                f"`expires` ({self.expires:g} s) must be later than `deadline` ({self.deadline:g} s), because gateways "
+                "send their partial sums in between. Raise `expires`."
+            )
+        if self.training.seconds * TRAINING_MARGIN > self.deadline:
+            raise ConfigError(
+                f"training.seconds ({self.training.seconds:g} s) leaves too little time to send updates before "
+                f"`deadline` ({self.deadline:g} s). Raise `deadline` to {self.training.seconds * TRAINING_MARGIN:g} or "
+                "more."
+            )
+        cap = self.selection.cohort_cap
+        for name, needed in self.minimum_contributors.items():
+            if needed > cap:
+                raise ConfigError(
+                    f"{name} ({needed}) exceeds cohort_cap ({cap}). Raise selection.cohort_cap, or lower {name}."
+                )
+        if self.privacy is not None:
+            self._check_privacy(self.privacy)
+
+    @property
+    def minimum_contributors(self) -> dict[str, int]:
+        """The lower bounds on the number of a round's contributors, by the name of their setting."""
+        return {"quorum_minimum": self.quorum_minimum, "minimum_cohort": self.aggregation.minimum_cohort}
+
+    @property
+    def mechanism(self) -> Mechanism | None:
+        """Who adds noise, or None without differential privacy."""
+        return None if self.privacy is None else self.privacy.mechanism
+
+    @property
+    def reports_own_metric(self) -> bool:
+        """Whether each update reports the model's own metric. A privacy budget covers only counts."""
+        return self.privacy is None
+
+    def narrow_lane_budget(self, parameters: int) -> int:
+        """Return the size limit in bytes of an update whose lanes hold only the likely sum, or 0 for full lanes.
+
+        DP rounds have full lanes. They get their sketch together with their noise, in `PrivacyBudget.make_private`.
+        """
+        return self.aggregation.update_budget(parameters) if self.privacy is None else 0
+
+    def _check_privacy(self, privacy: PrivacyConfig) -> None:
+        """Check that the other tables preserve the privacy guarantee."""
+        aggregation = self.aggregation
+        if self.drift is not None:
+            raise ConfigError(
+                "`drift` needs data statistics that the privacy budget does not cover. Remove `drift` or `privacy`."
+            )
+        if aggregation.robust is not Robust.NONE:
+            raise ConfigError(
+                "`privacy` cannot be combined with `aggregation.robust`, because the noise is calibrated for a plain "
+                "sum. Remove one of the two settings."
+            )
+        if privacy.mechanism not in aggregation.mechanisms:
+            raise ConfigError(
+                f"the {privacy.mechanism} mechanism needs secure aggregation. Set aggregation.mode = 'secure'."
+            )
+        if privacy.honest > aggregation.minimum_cohort:
+            raise ConfigError(
+                f"privacy.honest ({privacy.honest}) exceeds minimum_cohort ({aggregation.minimum_cohort}), so sums "
+                "from the smallest cohorts would have too little noise. Raise aggregation.minimum_cohort."
+            )
