@@ -1,4 +1,4 @@
-"""The coordinator, the SDK and the command line leave decisions about the mode to the `modes` package."""
+"""Covers the rule that the coordinator, the SDK and the command line branch on the mode only in `modes`."""
 
 from __future__ import annotations
 

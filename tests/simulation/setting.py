@@ -27,7 +27,7 @@ class Setting:
 
     Attributes:
         size: so many devices, ``d-1`` and so on.
-        rounds: of `RoundConfig`, beside its times.
+        rounds: keyword arguments of `plain_rounds`, besides the times.
     """
 
     size: int
