@@ -150,10 +150,13 @@ def _own_dataclasses(module: types.ModuleType) -> list[type]:
 
 def message_tables() -> str:
     """Every body, field by field."""
+    purposes = (sys.modules[each.__module__] for each in typing.get_args(messages.Purpose))
     parts = []
     for cls in (
         each
-        for module in (messages, devices, results, masking, privacy, analytics, trust, telemetry)
+        for module in dict.fromkeys(
+            (messages, devices, results, masking, privacy, analytics, trust, telemetry, *purposes)
+        )
         for each in _own_dataclasses(module)
     ):
         hints = typing.get_type_hints(cls, include_extras=True)

@@ -21,7 +21,7 @@ from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import memory
 
-_ANSWERS: Final[Mapping[str, Callable[[Any], Work[tuple[int, ...]]]]] = {"statistics": Describe}
+QUERY_WORK: Final[Mapping[str, Callable[[Any], Work[tuple[int, ...]]]]] = {"statistics": Describe}
 """The work that answers a `DataQuery`, by the query's ``kind``. It runs in the training process."""
 
 
@@ -62,7 +62,7 @@ class QueryJob:
     def work(self) -> Work[tuple[int, ...]]:
         """Return the trainer's part of the job."""
         query = self.plan.plan.purpose
-        return _ANSWERS[query.kind](query)
+        return QUERY_WORK[query.kind](query)
 
     def make_update(self, trainer: AnyTrainer, cancelled: Callable[[], bool]) -> PreparedUpdate:
         """Return the update that carries the answer. Raises like `update.make_update`."""

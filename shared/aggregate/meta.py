@@ -176,9 +176,11 @@ class MetaLayout:
         """M, meta words."""
         if self.private:
             return PRIVATE_WORDS
-        return meta_words(len(self.sizes), self.analytics) + (
-            ANSWERS[self.query.kind].words(self.query) if self.query else 0
-        )
+        return meta_words(len(self.sizes), self.analytics) + self._answer_words
+
+    @property
+    def _answer_words(self) -> int:
+        return ANSWERS[self.query.kind].words(self.query) if self.query else 0
 
     @property
     def _counts(self) -> CountQuery | None:
@@ -208,6 +210,10 @@ class MetaLayout:
             raise ValueError(f"expected {t} clip counts and {t} RMS values, got {len(c.clipped)} and {len(c.log2_rms)}")
         if any(not 0 <= n <= size for n, size in zip(c.clipped, self.sizes, strict=True)):
             raise ValueError("the number of clipped values exceeds the size of the tensor")
+        if len(c.answer) != self._answer_words or not all(0 <= word <= _WORD_CAP for word in c.answer):
+            raise ValueError(
+                f"the answer has {len(c.answer)} words, expected {self._answer_words} between 0 and {_WORD_CAP}"
+            )
         words = [
             1,
             c.weight,

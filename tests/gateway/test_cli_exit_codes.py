@@ -1,4 +1,4 @@
-"""The messages and exit codes of ``fleetfed-gateway``, without a broker."""
+"""Covers the messages and exit codes of ``fleetfed-gateway``, without a broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A gateway needs no more than ten subscriptions, also during downloads."""
+"""Covers the limit of ten subscriptions per gateway, also during downloads."""
 
 from __future__ import annotations
 

@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout, meta_words
+from fleetfed.shared.aggregate.statistics import statistics_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.metric import Metric
 
 LAYOUT = MetaLayout(sizes=(10, 4), weight_cap=8)
@@ -208,3 +210,11 @@ def test_an_empty_sum_and_a_wrong_number_of_words_are_rejected() -> None:
     with pytest.raises(RemoteProtocolError) as error:
         LAYOUT.decode(np.zeros(LAYOUT.words + 1, dtype=np.uint64))
     assert error.value.reason is RejectReason.WRONG_SHAPE
+
+
+@pytest.mark.parametrize("last", [(), (0, 0), (-1,), (2**46,)])
+def test_an_answer_of_the_wrong_length_or_range_is_not_encoded(last: tuple[int, ...]) -> None:
+    layout, others = MetaLayout((), query=StatisticsQuery()), (0,) * (statistics_words(StatisticsQuery()) - 1)
+    assert layout.encode(Contribution(answer=(*others, 2**46 - 1))).shape == (layout.words,)
+    with pytest.raises(ValueError, match="the answer has"):
+        layout.encode(Contribution(answer=others + last))

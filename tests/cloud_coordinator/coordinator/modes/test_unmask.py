@@ -1,4 +1,4 @@
-"""Garbage in a masked sum costs its gateway, and no more."""
+"""Covers invalid masked sums: garbage costs its gateway, and no more."""
 
 from __future__ import annotations
 
