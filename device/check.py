@@ -186,5 +186,5 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
     return (
         f"update     {len(prepared.body)} bytes in plain mode at {_BITS} bits ({4 * card.parameters} as float32), "
         f"weight {prepared.weight}, norm {norm:.4g}\n"
-        "masked     a fixed size with secure aggregation, at most the coordinator's rounds.update_bytes"
+        "masked     a fixed size with secure aggregation, at most the coordinator's aggregation.update_bytes"
     )

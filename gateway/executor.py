@@ -411,7 +411,7 @@ class InstructionExecutor:
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
         _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
         if split_fraction(event.raw)[1] < 1:
-            text = "round %d: the selection is reduced to at most %d devices. Raise rounds.cohort_cap to select more"
+            text = "round %d: the selection is reduced to at most %d devices. Raise selection.cohort_cap to select more"
             _log.info(text, plan.round, plan.quorum.cohort_cap)
 
     def _store_update(self, update: ev.UpdateArrived) -> None:

@@ -104,3 +104,9 @@ def test_status_line_names_absent_members_only_after_an_abort() -> None:
     assert "g-south" not in round.status_line(
         status(MADE, state="waiting", missing=missing, next_round=unix_ms() + 60_000)
     )
+
+
+def test_setting_a_whole_table_keeps_the_values_of_other_options() -> None:
+    arguments = {"aggregation": {"minimum_cohort": 20}}
+    round.add_setting(arguments, "aggregation={weight_cap=1}")
+    assert arguments == {"aggregation": {"minimum_cohort": 20, "weight_cap": 1}}

@@ -48,7 +48,7 @@ class Membership:
         self.status.publish_soon()
 
     def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
-        """Activate a verified revocation list, store it in the surrounding transaction, and publish it."""
+        """Activate a verified revocation list, store and publish it, and remove its members from this task."""
         self.shared.revoke(message, revocations, by=by)
         self.apply_revocations()
 

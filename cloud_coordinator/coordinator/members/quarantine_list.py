@@ -59,7 +59,7 @@ class FleetQuarantine:
 
 
 class QuarantineList:
-    """The durable `Quarantine` of one task. Every change is part of the surrounding transaction."""
+    """The durable `Quarantine` of one task. Its strikes are part of the task's open transaction."""
 
     def __init__(self, fleet: FleetQuarantine, strikes: _Document) -> None:
         self._fleet, self._strikes = fleet, strikes
