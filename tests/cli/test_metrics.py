@@ -13,14 +13,14 @@ from tests.cloud_coordinator.coordinator.training.test_metrics import finding
 
 async def test_model_metrics_are_printed_once_devices_report_counts(shell: Shell, world: World) -> None:
     assert "run `fleetfed round evaluate --metric recall`" in await shell("model metrics")
-    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    north = ScriptedGateway(world.fleet, "north", list("abcde"))
     north.answers = finding(0.6)
-    await shell("round start --rounds 1 --monitor recall --minimum-cohort 3")
+    await shell("round start --rounds 1 --monitor recall")
     await world.run_round(north)
     text = await shell("model metrics --matrix")
-    assert "version 2 on the held-out examples of 3 devices" in text
-    assert "class support precision recall f1 iou 0 300 0.600 0.600 0.600 0.429" in text
-    assert "0 180 120 0 0 0 1 0 180 120" in text
-    assert "north 3 0.600" in text
+    assert "version 2 on the held-out examples of 5 devices" in text
+    assert "class support precision recall f1 iou 0 500 0.600 0.600 0.600 0.429" in text
+    assert "0 300 200 0 0 0 1 0 300 200" in text
+    assert "north 5 0.600" in text
     assert json.loads(await shell("model metrics --site north --json"))["holdout"]["per_class"]["recall"] == [0.6] * 5
     assert "recall" in await shell("round list")

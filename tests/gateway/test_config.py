@@ -41,7 +41,7 @@ def test_connection_is_shared_only_if_host_and_port_match(tmp_path: Path, port: 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (SHORT + "[limits]\nsetle = 1\n", "did you mean 'settle'"),
+        (SHORT + "[limits]\njournal_mb = 1\n", "did you mean 'journal_mib'"),
         (SHORT.replace("127.0.0.1", "example.org"), "tls = false is allowed only"),
         (SHORT.replace('state = "state"\n', ""), "state: this value is missing"),
         ('log_level = "loud"\n' + SHORT, "log_level: 'loud' is not one of"),

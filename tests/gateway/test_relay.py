@@ -98,7 +98,11 @@ async def test_model_with_a_new_chunk_size_is_relayed_again(site: Site) -> None:
     manifest, (_, whole) = site.fleet.model(1)
     await eventually(lambda: device.heard[north.blob(whole.ref.digest, part_count(whole.ref) - 1)])
     finer = wrap(whole.data, raw_size=whole.ref.raw_size, chunk=16)
-    signed = site.fleet.coordinator.sign(MessageKind.MANIFEST, replace(manifest, full=finer.ref), now=site.fleet.now)
+    signed = site.fleet.coordinator.sign(
+        MessageKind.MANIFEST,
+        replace(manifest, full=finer.ref, releases=(replace(manifest.releases[0], file=finer.ref),)),
+        now=site.fleet.now,
+    )
     await coordinator.session.publish(site.up.broadcast(Broadcast.MODEL), signed.encode(), retain=True)
     topics = [north.blob(finer.ref.digest, index) for index in range(part_count(finer.ref))]
     await eventually(lambda: device.heard[topics[-1]])

@@ -174,7 +174,12 @@ def test_current_model_imports_no_device_agent_modules(agent: Agent) -> None:
     forbidden = ("nacl", "tuf", "securesystemslib", "zstandard", "sqlalchemy", "asyncio", "ssl")
     assert not [name for name in loaded if name.partition(".")[0] in forbidden]
     ours = [name for name in loaded if name.startswith("fleetfed.device.")]
-    assert ours == [f"fleetfed.device.serving{name}" for name in ("", ".anomaly", ".current_model")]
+    assert {name.removeprefix("fleetfed.device.") for name in ours} == {
+        "serving",
+        "serving.current_model",
+        "training",
+        "training.anomaly",
+    }
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
