@@ -20,7 +20,12 @@ import numpy as np
 from bench.support import mnist
 from fleetfed import partition, simulate
 from fleetfed.cloud_coordinator.coordinator.privacy import planner
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import (
+    CoordinatorNoise,
+    DeviceNoise,
+    GatewayNoise,
+    PrivacyConfig,
+)
 from fleetfed.sdk.data.sources import by_device
 from fleetfed.shared import config
 from fleetfed.shared.privacy.noise import discrete_gaussian, skellam
@@ -40,6 +45,11 @@ SETTINGS: Final[dict[str, Any]] = {
     "progress": False,
 }
 PRIVACY: Final[dict[str, Any]] = {"delta": 1e-6, "participations": 11}
+KINDS: dict[str, type[PrivacyConfig]] = {
+    "coordinator": CoordinatorNoise,
+    "gateways": GatewayNoise,
+    "devices": DeviceNoise,
+}
 MECHANISMS: Final[dict[str, dict[str, Any]]] = {
     "coordinator": {},
     "gateways": {"sums": SITES},
@@ -100,7 +110,7 @@ def main() -> None:
             privacy = PRIVACY | table | {"mechanism": name, "epsilon": epsilon, "clip": clip}
             history = train(privacy=privacy).history
             assert len(history) == ROUNDS
-            ratio = planner.plan(config.build(PrivacyConfig, privacy, where=name), fleet)["noise_to_signal_run"]
+            ratio = planner.plan(config.build(KINDS[name], privacy, where=name), fleet)["noise_to_signal_run"]
             cohort, accuracy = fmean(row["contributors"] for row in history), history[-1]["accuracy"]
             lost = 100 * (baseline - accuracy)
             print(f"{name:<12}{epsilon:8g}{cohort:9.0f}{ratio:14.3f}{accuracy:10.1%}{lost:13.1f}", flush=True)
