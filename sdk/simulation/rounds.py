@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
-from fleetfed.sdk.simulation.gateway_noise import gateways_add_noise, noisy_site_sums
+from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums, sum_site
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
@@ -30,7 +30,6 @@ from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.errors import ConfigError, RejectReason
-from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
 from fleetfed.shared.wire.selection import is_selected
 
@@ -66,7 +65,6 @@ class SimulatedRounds:
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
         began, config = time.perf_counter(), self.config
-        masked = not config.aggregation.gateways_read_updates
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen, by_site=gateways_add_noise(ring))
@@ -75,10 +73,7 @@ class SimulatedRounds:
         if signed.plan.robust is not Robust.NONE:
             results = robust.by_site(results, {device.id: device.labels.get(SITE, "") for device in chosen})
             for site in results:
-                # The contributors of a replayed round have passed the norm check already.
-                if not masked and only is None:
-                    robust.leave_out_outliers(site, signed.plan, ring)
-                robust.add_up(site, Robust.NONE if masked else signed.plan.robust, ring)
+                sum_site(site, config, signed.plan, ring, checked=only is not None)
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
@@ -86,7 +81,7 @@ class SimulatedRounds:
         row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),
-            "bytes_up": len(seconds) * body_size(ring.layout.n_words) if masked else sum(each.size for each in results),
+            "bytes_up": bytes_up(results, config, ring),
             "epsilon": self.server.epsilon,
             "fleet_seconds": longest if self.pace else None,
         }

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
@@ -29,10 +28,10 @@ from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.scaffold import check_scaffold
 from fleetfed.sdk.settings import as_toml, rounds_table
 from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
+from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
-from fleetfed.shared.aggregate.robust import FEWEST
 from fleetfed.shared.config import build, merge
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
@@ -171,7 +170,7 @@ def simulate(
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
-    _check_sites(configured.rounds, devices)
+    check_sites(configured.rounds, len({device.labels.get(SITE) for device in devices}))
     _check_executors(executor, devices)
     lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
     if progress and lowered and (warning := cohort_warning(configured.rounds.aggregation.minimum_cohort)):
@@ -274,18 +273,6 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
             raise ConfigError(
                 f"{name} is {needed}, but the number of devices is only {devices}. Lower {name}, or add devices"
             )
-
-
-def _check_sites(config: RoundConfig, devices: list[SimulatedDevice]) -> None:
-    """Reject settings that do not fit the number of sites."""
-    sites = len({device.labels.get(SITE) for device in devices})
-    if isinstance(config.privacy, GatewayNoise) and sites > config.privacy.sums:
-        raise ConfigError(f"privacy.sums is {config.privacy.sums}, but {sites} sites add noise. Raise privacy.sums")
-    if config.aggregation.robust is not Robust.NONE and not config.aggregation.gateways_read_updates and sites < FEWEST:
-        raise ConfigError(
-            f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
-            "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"
-        )
 
 
 def _check_executors(given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice]) -> None:

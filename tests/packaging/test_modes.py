@@ -1,4 +1,4 @@
-"""Covers the rule that the coordinator, the SDK and the command line branch on the mode only in `modes`."""
+"""Covers the rule that every package branches on the mode only in `modes`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BRANCH = re.compile(
 )
 
 
-@pytest.mark.parametrize("package", ["cloud_coordinator", "sdk", "cli"])
+@pytest.mark.parametrize("package", ["device", "gateway", "cloud_coordinator", "sdk", "cli"])
 def test_code_outside_the_modes_package_does_not_compare_the_mode(package: str) -> None:
     found = [
         f"{path.relative_to(ROOT)}:{number}"

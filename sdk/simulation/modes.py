@@ -1,0 +1,70 @@
+"""Simulate what differs between modes: what gateways can check, the size of updates, and the gateways' noise."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.sdk.simulation import robust
+from fleetfed.sdk.simulation.worker import TaskResult
+from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
+from fleetfed.shared.aggregate.robust import FEWEST
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.privacy.mechanism import add_gateway_noise
+from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.secure.masking import body_size
+from fleetfed.shared.wire.messages import Plan, Robust
+
+
+def check_sites(config: RoundConfig, sites: int) -> None:
+    """Raise `ConfigError` if the settings do not fit this number of sites."""
+    if isinstance(config.privacy, GatewayNoise) and sites > config.privacy.sums:
+        raise ConfigError(f"privacy.sums is {config.privacy.sums}, but {sites} sites add noise. Raise privacy.sums")
+    if config.aggregation.robust is not Robust.NONE and not config.aggregation.gateways_read_updates and sites < FEWEST:
+        raise ConfigError(
+            f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
+            "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"
+        )
+
+
+def sum_site(site: TaskResult, config: RoundConfig, plan: Plan, ring: Ring, *, checked: bool) -> None:
+    """Add up a site's updates in place, as its gateway does under a robust rule.
+
+    The contributors of a replayed round are ``checked``: they have passed the norm check already.
+    """
+    if not config.aggregation.gateways_read_updates:
+        robust.add_up(site, Robust.NONE, ring)
+        return
+    if not checked:
+        robust.leave_out_outliers(site, plan, ring)
+    robust.add_up(site, plan.robust, ring)
+
+
+def bytes_up(results: Sequence[TaskResult], config: RoundConfig, ring: Ring) -> int:
+    """Return the size of all updates as devices would send them. Masked updates do not compress."""
+    if config.aggregation.gateways_read_updates:
+        return sum(each.size for each in results)
+    return sum(len(each.seconds) for each in results) * body_size(ring.layout.n_words)
+
+
+def gateways_add_noise(ring: Ring) -> bool:
+    """Return whether each site's sum gets noise of its own, so that no task may mix sites."""
+    return ring.noise is not None and ring.noise.released > 0
+
+
+def noisy_site_sums(sums: Mapping[str, PartialSum], site_of: Mapping[str, str], ring: Ring) -> dict[str, PartialSum]:
+    """Return each site's sum with its gateway's noise.
+
+    Args:
+        sums: the sum of each task, by one of its devices.
+        site_of: the site of each device.
+        ring: the round's arithmetic.
+    """
+    sites: defaultdict[str, Accumulator] = defaultdict(lambda: Accumulator(ring, capacity=ring.capacity))
+    for device, partial in sums.items():
+        sites[site_of[device]].merge(partial)
+    # The noise does not come from the seed: anyone who knew that could remove it.
+    return {site: add_gateway_noise(total.report(), os.urandom(KEY_SIZE)) for site, total in sites.items()}
