@@ -143,7 +143,7 @@ def test_a_corrupt_state_is_rejected(bad: dict) -> None:
         codec.decode(ClipState, msgpack.packb(bad), limit=1000)
 
 
-def test_make_patch_rejects_invalid_step_bits_or_clip() -> None:
+def test_clips_reject_wrong_tensor_counts_and_invalid_settings() -> None:
     with pytest.raises(ValueError, match="tensors"):
         next_clips(state(1.0), meta((0.0, 0.0), (0.0, 0.0)), CONFIG)
     with pytest.raises(ValueError, match="weights"):
