@@ -34,7 +34,6 @@ class QuantizedUpdate:
         weight: weight of the update in the mean.
         clipped: fraction of the delta's elements beyond their clip. Under differential privacy, 1 if the whole delta
             was clipped, else 0.
-        rounded_to_zero: whether the grid was too coarse for the delta (`is_rounded_to_zero`).
     """
 
     values: Values
@@ -42,7 +41,6 @@ class QuantizedUpdate:
     limit: int
     weight: int
     clipped: float
-    rounded_to_zero: bool
 
 
 class SecrecyRules(ABC):

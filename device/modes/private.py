@@ -29,7 +29,6 @@ from fleetfed.device.modes.interface import PrivacyRules, QuantizedUpdate
 from fleetfed.device.storage.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
-from fleetfed.shared.aggregate.quantize import is_rounded_to_zero
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.clipping import clip_and_round, unrounded_norm
 from fleetfed.shared.privacy.cost import add_costs, is_within_budget, participation_cost
@@ -137,5 +136,4 @@ class DifferentialPrivacy(PrivacyRules):
             limit=ring.own_limit,
             weight=1,
             clipped=float(beyond),
-            rounded_to_zero=is_rounded_to_zero(vector, clipped.values, grid),
         )

@@ -78,7 +78,6 @@ def _pack(contribution: Contribution, signed: SignedPlan) -> PreparedUpdate:
         values=np.empty(0, np.int8),
         meta=ring.meta.encode(contribution),
         limit=0,
-        rounded_to_zero=False,
         weight=1,
         clipped=0.0,
     )

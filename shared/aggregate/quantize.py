@@ -27,8 +27,6 @@ _CHUNK: Final = 1 << 15
 HARMLESS_FILL: Final = 0.25
 """An update shorter than this part of the grid's longest one is never an outlier; usual updates fill a fifteenth."""
 
-_LEAST_NONZERO: Final = 1e-3
-"""A tensor is lost if rounding keeps less than this fraction of its changed coordinates."""
 _LEAST_RMS: Final = 1 / 8
 _LEAST_CLIP: Final = float(np.float32(1e-30))
 _MOST_CLIP: Final = float(np.float32(1e30))
@@ -161,24 +159,6 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
         rms = max(math.sqrt(square / (stop - start)), _LEAST_RMS)
         log2_rms.append(math.log2(rms) - math.log2(scale))
     return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms))
-
-
-def is_rounded_to_zero(delta: Floats, values: Values, grid: Grid) -> bool:
-    """Return whether most of the coordinates that changed are in tensors of which rounding left almost nothing.
-
-    Each tensor is judged separately, because one tiny clip would otherwise cover for all the others.
-
-    Args:
-        delta, values: the update before and after rounding, both of shape (dimension,).
-        grid: the plan's grid.
-    """
-    lost = total = 0
-    for start, stop, _ in grid.spans():
-        changed = int(np.count_nonzero(delta[start:stop]))
-        total += changed
-        if np.count_nonzero(values[start:stop]) < _LEAST_NONZERO * changed:
-            lost += changed
-    return 2 * lost > total
 
 
 def mean_delta(total: Values, grid: Grid, *, weight: int) -> NDArray[np.float64]:

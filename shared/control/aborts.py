@@ -94,10 +94,6 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
             "these devices lack the features, the held-out examples, the trainer method or the time that the plan "
             "needs; `fleetfed-device status` on a device shows which"
         )
-    if reason == DeclineReason.ROUNDED_TO_ZERO:
-        return (
-            "these updates were too small for the clips; if this recurs, raise the learning rate or lower privacy.clip"
-        )
     if reason == DeclineReason.PRIVACY_BUDGET:
         return "these devices have spent their privacy budget (see `fleetfed privacy explain`)"
     return f"`fleetfed fleet devices --reason {reason}` lists these devices"

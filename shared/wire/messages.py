@@ -552,15 +552,12 @@ class DeclineReason(StrEnum):
     """The device's training process ran out of memory."""
     CANNOT_ANSWER = "cannot_answer"
     """The device would add only zeros to something that the plan sums, so it must not count toward the cohort."""
-    ROUNDED_TO_ZERO = "rounded_to_zero"
-    """The plan's clips are so large that the device's update would be almost all zeros."""
 
 
 DATA_REASONS: Final = frozenset(
     {
         DeclineReason.TOO_FEW_EXAMPLES,
         DeclineReason.CANNOT_ANSWER,
-        DeclineReason.ROUNDED_TO_ZERO,
         DeclineReason.TRAINING_FAILED,
         DeclineReason.DIVERGED,
         DeclineReason.TRAINING_HUNG,

@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.local_fleet import LocalFleet, prepared, running
+from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.messages import Command
 
 DEVICES = 4
 LEARNING: dict[str, Any] = {"weight_cap": 500}
@@ -122,15 +121,3 @@ async def test_secure_round_result_is_unaffected_by_killing_all_processes(tmp_pa
         for name in everybody:
             await fleet.start_again(name)
         await assert_as_if_nothing_happened(fleet, plain)
-
-
-@pytest.mark.slow
-async def test_a_fleet_with_tiny_updates_makes_versions_once_the_clips_have_shrunk(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=2, cohort=2) as fleet:
-        fleet.learn_digits()
-        await fleet.start()
-        await fleet.begin(4, training={"learning_rate": 1e-8})
-        await fleet.held_by_all(5)
-        history = (await fleet.ask(Command.ROUND_STATUS))["history"]
-    assert history[0]["declined"] == {"rounded_to_zero": 2}
-    assert [row["outcome"] for row in history[-4:]] == ["committed"] * 4

@@ -18,15 +18,14 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Rep
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
-from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord, VersionRecord
-from fleetfed.cloud_coordinator.coordinator.training.clips import shrink_clips
+from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard, Judgment
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, training_purpose
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control import aborts
-from fleetfed.shared.wire.messages import DeclineReason, Outcome, TrainPurpose
+from fleetfed.shared.wire.messages import Outcome, TrainPurpose
 from fleetfed.shared.wire.metric import Score
 
 _log = logging.getLogger(__name__)
@@ -35,8 +34,6 @@ _COLLECT_EVERY: Final = 10
 """Versions between two collections of the blob store."""
 _LOOK_BACK: Final = 5
 """Rounds in which to look for the time that devices need."""
-_MOST_SHRINKS: Final = 3
-"""Aborted rounds that can shrink the clips. One false decline per round is enough, and clips grow back slowly."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -59,7 +56,7 @@ class TrainingRounds(PurposeHandler):
         latest, history = self.latest, self.latest.history
         return training_purpose(
             latest.under_policy(config),
-            base=self._base(),
+            base=latest.version,
             card=latest.card,
             history=history,
             devices=self.machine.fleet.devices,
@@ -67,16 +64,6 @@ class TrainingRounds(PurposeHandler):
             seconds=self._training_time(config, history),
             analytics=latest.analytics(config, trains=True),
         )
-
-    def _base(self) -> VersionRecord:
-        """Return the latest version. Its clips shrink with each attempt in which an update was rounded to zero."""
-        base = self.latest.version
-        # A round in which some site reached its cohort was aborted for another reason.
-        recent = list(self.history)[-_MOST_SHRINKS:]
-        attempts = (each for each in recent if each.base == base.version and not each.report.get("committed"))
-        if failed := sum(DeclineReason.ROUNDED_TO_ZERO in each.report.get("declined", {}) for each in attempts):
-            return replace(base, clips=shrink_clips(base.clips, self.latest.card.statistics, aborts=failed))
-        return base
 
     def _largest_sum(self, number: int, config: RoundConfig) -> int:
         """Return the size of a round's largest sum, which includes devices that connected during that round."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
@@ -21,7 +20,6 @@ _FLOOR: Final = 2.0**-40
 _CEILING: Final = 2.0**20
 _MOST_PER_ROUND: Final = 8.0
 _MOST_MULTIPLIER: Final = 8.0
-_SHRINK: Final = 32.0
 _GROW: Final = 1.5
 _UNCONFIRMED_MULTIPLIER: Final = 2.5
 """Factor beyond which a multiplier grows only if most masked sums report clipping."""
@@ -144,20 +142,6 @@ def next_clips(
         total = math.log2(work)
         work *= 2.0 ** (follow(total, [math.log2(each.work) for each in votes], math.log2(state.work))[0] - total)
     return ClipState(bits=bits, clips=tuple(clips), multipliers=tuple(multipliers), work=work)
-
-
-def shrink_clips(state: ClipState, statistics: Collection[int], *, aborts: int) -> ClipState:
-    """Return smaller clips after rounds that were aborted because updates were rounded to zero.
-
-    Such a round has no sum from which the clips could adapt, so the same clips would abort every later round.
-
-    Args:
-        state: The clips of the version that those rounds started from.
-        statistics: Indices of the tensors that are moving statistics, which keep their clips.
-        aborts: The number of such rounds.
-    """
-    clips = (clip if i in statistics else _bound(clip / _SHRINK**aborts) for i, clip in enumerate(state.clips))
-    return replace(state, clips=tuple(clips))
 
 
 def _bound(clip: float) -> float:

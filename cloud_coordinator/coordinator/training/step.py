@@ -138,8 +138,6 @@ class ExactSums(SumReader):
         config = replace(
             config, bits=config.bits or default_bits(plan.train.dimension, sketched=bool(plan.train.sketch))
         )
-        # The plan's clips may be smaller than its version's (`shrink_clips`).
-        clips = replace(clips, clips=plan.train.quantization.clips)
         return next_clips(
             clips, meta, config, card.statistics, frozen=not plan.train.training.live_statistics, votes=self._votes
         )

@@ -57,29 +57,6 @@ def test_a_straggler_with_enough_work_contributes(steps: int, planned: int) -> N
     assert made.steps == steps
 
 
-def with_clips(*clips: float) -> dict[str, Any]:
-    """Return the fields of a plan with these clips; the last one is for all remaining tensors."""
-    clips += clips[-1:] * (len(SIZES) - len(clips))
-    return {"quantization": replace(PLAIN["quantization"], clips=clips)}
-
-
-@pytest.mark.parametrize("clips", [(1e6,), (200.0,), (1e-6, 1e6)], ids=["all", "all but a few", "all but a tensor"])
-def test_a_device_whose_values_are_rounded_to_zero_declines_a_secure_round(clips: tuple[float, ...]) -> None:
-    with pytest.raises(TrainingDeclinedError, match="rounded_to_zero"):
-        make_update(Fixed(trained()), job(**SECURE | with_clips(*clips)), lambda: False)
-    assert make_update(Fixed(trained()), job(**with_clips(*clips)), lambda: False).weight == 1
-
-
-def test_an_update_a_hundred_times_smaller_than_the_clips_expect_contributes() -> None:
-    assert make_update(Fixed(trained(0.01)), job(**SECURE | with_clips(16.0)), lambda: False).weight == 1
-
-
-def test_a_sparse_update_that_survives_rounding_contributes() -> None:
-    result = trained(0.0)
-    result.delta[-100] = 0.05
-    assert make_update(Fixed(result), job(**SECURE), lambda: False).weight == 1
-
-
 def dp_job(mechanism: Mechanism, *, has_floor: bool, **asked: Any) -> TrainingJob:
     privacy = Privacy(
         mechanism=mechanism, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
@@ -87,7 +64,7 @@ def dp_job(mechanism: Mechanism, *, has_floor: bool, **asked: Any) -> TrainingJo
     return replace(job(**SECURE, **asked, privacy=privacy), has_floor=has_floor)
 
 
-FAILURES = [trained(0.0), trained(1e-12), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")]
+FAILURES = [trained(0.0), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")]
 
 
 @pytest.mark.parametrize("result", FAILURES)
@@ -156,7 +133,16 @@ def test_a_device_without_held_out_examples_declines_only_a_secure_evaluation() 
     assert evaluation().make_update(WithoutHoldout(None), lambda: False).dimension == 0
 
 
-def test_a_device_with_few_examples_raises_its_weight_instead_of_declining() -> None:
-    asked = job(**SECURE | {"quantization": replace(with_clips(1.0)["quantization"], weight_cap=1000)})
-    assert 8 <= make_update(Fixed(trained(0.01, examples=2)), asked, lambda: False).weight <= 64
-    assert make_update(Fixed(trained(0.01, examples=100)), asked, lambda: False).weight == 100
+@pytest.mark.parametrize("ratio", [1, 3, 30])
+def test_coarse_clips_make_a_sum_no_closer_to_its_largest_update(ratio: float) -> None:
+    deltas = np.random.default_rng(0).normal(0, 0.01 / ratio, (5, CARD.parameters)).astype(np.float32)
+    deltas[0] *= ratio
+    exact = np.corrcoef(deltas.sum(axis=0), deltas[0])[0, 1]
+    for clip in (0.1, 0.3, 1.0, 10.0, 100.0):
+        asked = job(**SECURE | {"quantization": replace(PLAIN["quantization"], clips=(clip,) * len(SIZES))})
+        bodies = [
+            np.asarray(make_update(Fixed(replace(trained(), delta=delta)), replace(asked, seed=[i]), bool).body)
+            for i, delta in enumerate(deltas)
+        ]
+        values, _ = derive_scheme(asked.plan.plan, SIZES).ring.layout.unpack(np.sum(bodies, axis=0))
+        assert np.corrcoef(values, deltas[0])[0, 1] < exact

@@ -87,19 +87,3 @@ async def test_a_sum_with_blinded_held_out_scores_counts_without_them(worlds: An
     row = (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
     assert (row["contributors"], row["holdout_accuracy"]) == (len(DEVICES), 0.8)
     assert "no held-out score came from a." in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
-
-
-async def test_clips_shrink_after_each_round_whose_updates_were_rounded_to_zero(worlds: Any) -> None:
-    world = worlds(rounds=secure_settings())
-    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
-    await world.join(gateway)
-    first = np.array(world.plan()[0].train.quantization.clips)
-    for reason, factor in (("cannot_answer", 1), ("rounded_to_zero", 32), ("rounded_to_zero", 1024)):
-        plan, plan_hash, _ = world.plan()
-        await world.deliver("g", Verb.PROPOSE, gateway.propose(plan, plan_hash, (), declined={reason: len(DEVICES)}))
-        await world.pass_time(20_000)
-        assert world.plan()[0].train.quantization.clips == pytest.approx(first / factor)
-    await world.run_round(gateway)
-    assert world.plan()[0].train.quantization.clips == pytest.approx(first / 1024 * 8), (
-        "they adapt from the smaller ones"
-    )
