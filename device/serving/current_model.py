@@ -106,7 +106,7 @@ class CurrentModel:
                 f"{FEWEST_EXAMPLES} held-out examples. Add normal examples, or pass `threshold`"
             )
         arrays, one = _batch(x, about["inputs"])
-        errors = reconstruction_errors(arrays[about["inputs"][0]["name"]], outputs)
+        errors = reconstruction_errors(arrays[about["inputs"][0]["name"]], outputs, about["inputs"][0]["std"])
         limit = about["anomaly"]["threshold"] if threshold is None else threshold
         return Anomaly(float(errors[0]) if one else errors, limit)
 

@@ -342,6 +342,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
                 "range": each.range,
                 "unit": each.unit,
                 "scaling": str(each.scaling),
+                "std": each.std,
                 "columns": each.columns,
             }
             for each in card.inputs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,8 +20,9 @@ class Anomaly:
     """The result of `CurrentModel.anomaly`. For one example, it is true if the example is an anomaly.
 
     Attributes:
-        error: The mean squared difference between input and reconstruction, in the input's unit squared. It is a float
-            for one example, and has shape (n,) for a batch.
+        error: The mean squared difference between input and reconstruction. Differences are in standard deviations if
+            the model standardizes its input, and otherwise in the input's unit. It is a float for
+            one example, and has shape (n,) for a batch.
         threshold: The error above which an example is an anomaly.
     """
 
@@ -37,9 +39,13 @@ class Anomaly:
         return bool(self.is_anomaly)
 
 
-def reconstruction_errors(x: NDArray[Any], outputs: NDArray[Any]) -> NDArray[np.float64]:
-    """Return the mean squared error of each example, shape (n,), from inputs and outputs of shape (n, ...)."""
-    difference = outputs.reshape(len(x), -1).astype(np.float64) - x.reshape(len(x), -1)
+def reconstruction_errors(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float]) -> NDArray[np.float64]:
+    """Return the mean squared error of each example, shape (n,), from inputs and outputs of shape (n, ..., features).
+
+    ``std`` has the standard deviation of each feature if the model standardizes its input, and is otherwise empty.
+    Errors are divided by it, so that a feature with a large variance cannot hide a fault in a quiet one.
+    """
+    difference = ((outputs.reshape(x.shape).astype(np.float64) - x) / (np.array(std) if std else 1)).reshape(len(x), -1)
     errors: NDArray[np.float64] = np.square(difference).mean(axis=1)
     return errors
 

@@ -186,7 +186,7 @@ class Reconstruct:
                     if signals.cancelled():
                         raise InterruptedCheckError
                     x = holdout.batch(index[None])[0]
-                    errors.append(anomaly.reconstruction_errors(x, model.infer(x, chunk=1))[0])
+                    errors.append(anomaly.reconstruction_errors(x, model.infer(x, chunk=1), self.card.inputs[0].std)[0])
         finally:
             memory.trim(self.card.parameters)
         return np.array(errors)

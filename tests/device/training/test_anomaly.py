@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -111,3 +112,13 @@ def test_anomaly_detection_rejects_a_model_that_is_not_an_autoencoder(tmp_path: 
 def test_the_threshold_is_the_conformal_quantile(examples: int, threshold: int | None) -> None:
     found = describe_threshold(np.arange(examples, 0, -1.0), 0.99)
     assert (found and found["threshold"]) == threshold
+
+
+def test_a_standardizing_model_has_errors_and_threshold_in_standard_deviations(tmp_path: Path, trained: bytes) -> None:
+    std = (0.01, 1.0, 1.0, 1.0, 1.0, 100.0)
+    card = replace(CARD, inputs=(replace(CARD.inputs[0], mean=(0.0,) * 6, std=std),))
+    Examples(tmp_path).extend(normal(2000, seed=2))
+    current, new = release(tmp_path, trained, card), normal(2000, seed=3)
+    found = current.anomaly(new)
+    assert found.error == pytest.approx(np.square((current.predict(new) - new) / std).mean(axis=1), rel=1e-4)
+    assert 0.001 < found.is_anomaly.mean() < 0.025
