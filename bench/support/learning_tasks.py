@@ -1,0 +1,140 @@
+"""Synthetic tasks on which compression and clipping can cost accuracy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import numpy as np
+from numpy.random import Generator
+
+from bench.support.fedavg import Array, Examples, Fit, Weights, activations, network
+
+
+@dataclass(frozen=True)
+class Task:
+    """A first model, its local training, the devices' examples, and those that score the result."""
+
+    first: Weights
+    fit: Fit
+    devices: list[Examples]
+    test: Examples
+    rounds: int
+
+    @property
+    def classifies(self) -> bool:
+        """Whether the score is an accuracy in percent. Otherwise it is a mean squared error."""
+        return self.test[1].dtype.kind == "i"
+
+    def score(self, weights: Weights) -> float:
+        """Return the score of a model on the test examples."""
+        output, y = activations(weights, self.test[0])[-1], self.test[1]
+        return float(100 * np.mean(output.argmax(axis=1) == y) if self.classifies else np.mean((output - y) ** 2))
+
+
+def _clusters(rng: Generator, centers: Array, labels: Array, *, spread: float) -> Examples:
+    return rng.normal(centers[labels], spread).astype(np.float32), labels
+
+
+def non_iid(rng: Generator) -> Task:
+    """Ten classes from random weights. Each device has two of them."""
+    draw = partial(_clusters, rng, rng.normal(size=(10, 24)), spread=2.0)
+    devices = [draw((index + rng.integers(0, 2, 96)) % 10) for index in range(10)]
+    return Task(network(rng, 24, 32, 10), Fit(0.01), devices, draw(rng.integers(0, 10, 5000)), 25)
+
+
+def unequal(rng: Generator) -> Task:
+    """The devices have between 10 and 2,560 examples."""
+    draw = partial(_clusters, rng, rng.normal(size=(10, 24)), spread=2.0)
+    devices = [draw((index + rng.integers(0, 5, 10 << index)) % 10) for index in range(9)]
+    return Task(network(rng, 24, 32, 10), Fit(0.003), devices, draw(rng.integers(0, 10, 5000)), 15)
+
+
+def rare_class(rng: Generator, devices: int, rounds: int) -> Task:
+    """A deployed model knows three states, and one device records a fourth. The score is its recall."""
+    draw, fit = partial(_clusters, rng, rng.normal(size=(4, 24)), spread=0.7), Fit(0.05)
+    first = fit(network(rng, 24, 16, 4), draw(rng.integers(0, 3, 1000)))
+    examples = [draw(rng.integers(0, 3 if index else 4, 96)) for index in range(devices)]
+    return Task(first, fit, examples, draw(np.full(2000, 3)), rounds)
+
+
+def drift(rng: Generator) -> Task:
+    """The sensors at one of four sites have drifted since the model was deployed. The score is that site's."""
+    centers, fit = rng.normal(size=(10, 24)), Fit(0.01)
+    old, new = (partial(_clusters, rng, each, spread=1.0) for each in (centers, rng.normal(centers, 2.0)))
+    first = fit(network(rng, 24, 32, 10), old(rng.integers(0, 10, 3000)))
+    devices = [(new if index < 5 else old)(rng.integers(0, 10, 96)) for index in range(20)]
+    return Task(first, fit, devices, new(rng.integers(0, 10, 5000)), 10)
+
+
+def regression(rng: Generator, inputs: int = 64, outputs: int = 64, *, rate: float = 0.003, rounds: int = 20) -> Task:
+    """A linear regression with many outputs, in which devices get far in one round."""
+    truth = rng.normal(0, 0.8 / np.sqrt(inputs), (inputs, outputs))
+
+    def draw() -> Examples:
+        x = rng.normal(size=(800, inputs))
+        return x.astype(np.float32), rng.normal(x @ truth, 0.1).astype(np.float32)
+
+    fit = Fit(rate, adam=True, batch=32)
+    return Task(network(rng, inputs, outputs), fit, [draw() for _ in range(5)], draw(), rounds)
+
+
+def unscaled(rng: Generator) -> Task:
+    """A regression whose target is in the hundreds."""
+    truth = rng.normal(0, 10, (16, 1))
+
+    def draw(count: int) -> Examples:
+        x = rng.normal(size=(count, 16))
+        return x.astype(np.float32), rng.normal(200 + x @ truth, 5).astype(np.float32)
+
+    return Task(network(rng, 16, 32, 1), Fit(0.02, adam=True), [draw(200) for _ in range(5)], draw(2000), 20)
+
+
+def autoencoder(rng: Generator) -> Task:
+    """Reconstruct 32 readings of machines with four degrees of freedom."""
+    mixing = rng.normal(0, 0.5, (4, 32))
+
+    def draw(count: int) -> Examples:
+        x = rng.normal(rng.normal(size=(count, 4)) @ mixing, 0.1).astype(np.float32)
+        return x, x
+
+    return Task(network(rng, 32, 16, 32), Fit(0.003, adam=True), [draw(320) for _ in range(5)], draw(2000), 25)
+
+
+def embedding(rng: Generator) -> Task:
+    """Classify 300 tokens, of which most are rare. One-hot inputs make the first layer an embedding."""
+    tokens, labels = np.eye(300, dtype=np.float32), rng.integers(0, 5, 300)
+    seen = [rng.zipf(1.3, 160) % 300 for _ in range(10)]
+    devices = [(tokens[each], labels[each]) for each in seen]
+    return Task(network(rng, 300, 16, 5), Fit(0.01, adam=True), devices, (tokens, labels), 20)
+
+
+def fine_tuning(rng: Generator) -> Task:
+    """Adapt a model to a slightly different function, with few examples and a small learning rate."""
+    first = network(rng, 32, 32, 8)
+    truth = {name: rng.normal(each, 0.001).astype(np.float32) for name, each in first.items()}
+
+    def draw(count: int) -> Examples:
+        x = rng.normal(size=(count, 32)).astype(np.float32)
+        return x, activations(truth, x)[-1]
+
+    return Task(first, Fit(1e-4, adam=True), [draw(32) for _ in range(5)], draw(2000), 10)
+
+
+TASKS: Final[dict[str, Callable[[Generator], Task]]] = {
+    "non_iid": non_iid,
+    "unequal": unequal,
+    "rare_10": partial(rare_class, devices=10, rounds=20),
+    "rare_20": partial(rare_class, devices=20, rounds=30),
+    "rare_60": partial(rare_class, devices=60, rounds=80),
+    "rare_200": partial(rare_class, devices=200, rounds=250),
+    "drift": drift,
+    "regression": regression,
+    "sketched": partial(regression, inputs=200, outputs=1024, rounds=12),
+    "unscaled": unscaled,
+    "autoencoder": autoencoder,
+    "embedding": embedding,
+    "fine_tuning": fine_tuning,
+}
