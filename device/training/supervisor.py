@@ -51,7 +51,7 @@ _POLL: Final = 0.05
 _COMMAND: Final = "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
 _NUMPY_NAMES: Final = frozenset({"_frombuffer", "_reconstruct", "dtype", "ndarray", "scalar"})
 _RESULT_NAMES: Final = frozenset(
-    {"Heartbeat", "Returned", "Raised", "Trained", "Comparison", "Tuned", "Evaluated"}
+    {"Heartbeat", "Returned", "Raised", "Trained", "Comparison", "Tuned", "Evaluated", "Contribution"}
     | {"DataProblem", "DeclineReason", "HeldBack", "RejectReason"}
 )
 
