@@ -113,7 +113,7 @@ groups:
           description: "{{ $value }} messages in the last hour were outliers or had an invalid signature, sender or certificate."
           runbook_url: docs/runbooks/poisoning.md
       - alert: FleetfedQuarantine
-        expr: fleetfed_quarantined_devices + fleetfed_suspected_devices > 0
+        expr: fleetfed_quarantined_devices > 0 or fleetfed_suspected_devices > 0
         for: 1m
         labels: {severity: info, failure: poisoning}
         annotations:
