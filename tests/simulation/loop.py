@@ -96,6 +96,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.turns = 0
         self.alarm: BaseException | None = None
         """What a signal raised while a program ran: a time limit of the tests, or the keyboard."""
+        self._alarmed = False
         self._lanes = itertools.count()
         self._lane_of: dict[object, int] = {}
         idle = _Idle()
@@ -137,8 +138,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if task.cancelled():
             return
         error = task.exception()
-        if error is not None and not isinstance(error, Exception) and self.alarm is None:
-            self.alarm = error
+        # A task group raises its task's alarm again, which must not interrupt the cleanup.
+        if error is not None and not isinstance(error, Exception) and not self._alarmed:
+            self.alarm, self._alarmed = error, True
             self.stop()
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]  # Not generic.

@@ -240,7 +240,7 @@ class _AlarmError(BaseException):
 
 
 @pytest.mark.parametrize(
-    ("role", "method"), [(Rounds, "step"), (InstructionExecutor, "handle"), (DeviceRuntime, "_on_message")]
+    ("role", "method"), [(Rounds, "open"), (InstructionExecutor, "handle"), (DeviceRuntime, "_on_message")]
 )
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_timeout_inside_a_simulated_role_propagates_unchanged(role: Any, method: str) -> None:
