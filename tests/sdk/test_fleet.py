@@ -82,7 +82,7 @@ async def test_real_fleet_and_simulation_produce_identical_models(
                 *["holdout_accuracy"] * ("mode" in settings),
             ):
                 assert row[name] == simulated.history[-1][name]
-        assert row["missing"] == simulated.history[-1]["missing"] == {"outlier": 1}
+        assert row["missing"] == simulated.history[-1]["missing"] == {}
         # The hint comes from the gateway's list of devices, which follows their presence with a delay.
         await eventually(lambda: fleet.request("fleet.devices", state="ready")["matched"] == 3)
         too_few = fleet.fit(1, mode="secure", minimum_cohort=4, stop=bool).history[0]
