@@ -3,17 +3,17 @@
 const releaseIn = (state) => shown.releases.releases?.find((release) => release.state === state);
 
 function drawReleases() {
-  const { every, held } = shown.releases;
+  const { releases, held } = shown.releases;
   const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
   const section = byId("releases");
-  section.hidden = !every;
-  if (!every) return;
+  section.hidden = !releases?.length;
+  if (section.hidden) return;
   section.querySelector("p").textContent = [
     current ? `Version ${current.version} is released${heldBack(current)}.` : "No version is released yet.",
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
     held
       ? "Automatic releases are on hold."
-      : `At most one of every ${plural(every, "version")} is released automatically, unless it is worse.`,
+      : "New versions are released automatically from time to time, unless they are worse.",
   ].filter(Boolean).join(" ");
   const previous = canary ? current : before;
   const buttons = [
