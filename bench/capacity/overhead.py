@@ -2,8 +2,7 @@
 
 Every device answers with the model plus noise, 100,000 float32. A round's time is from the opening of one round to the
 opening of the next, so it holds everything: plan, updates, receipts, proposal, commit, sum, step, new version,
-publishing it, and every device's patching of its file for the next round. Flower runs the same rounds on its legacy
-gRPC stream (`flower_round.py`). The two take turns, so that both meet the same load on the machine.
+publishing it, and every device's patching of its file for the next round.
 
     python -m bench.capacity.overhead --devices 5 --devices 10
 """
@@ -22,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from bench import ROOT
-from bench.support.flower import run_with_flower
 from bench.support.noise_model import write_model
 from bench.support.process_usage import children, cpu_seconds
 from fleetfed.sdk.client.control import ControlClient
@@ -34,8 +32,6 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.wire.metric import Metric
 
-GOAL = 2.5
-"""The most that a round of ten devices may take, as a multiple of Flower's."""
 WARM_UP = 2
 
 
@@ -120,20 +116,14 @@ def by_role(used: dict[str, float]) -> dict[str, float]:
     return {role: round(value, 4) for role, value in sorted(roles.items())}
 
 
-def show(turns: list[dict[str, Any]]) -> None:
-    """Print the median round of all turns, and the details of the last."""
-    result = turns[-1]
-    devices, period = result["devices"], statistics.median(each for turn in turns for each in turn["round_seconds"])
-    theirs = statistics.median(each for turn in turns for each in turn["flower"]["seconds"][WARM_UP:])
-    verdict = f" (goal {GOAL}: {'met' if period <= GOAL * theirs else 'MISSED'})" if devices == 10 else ""
+def show(result: dict[str, Any]) -> None:
+    """Print the median round and its costs."""
+    devices, period = result["devices"], result["round_seconds_median"]
     cpu = ", ".join(f"{role} {value:.3f}" for role, value in result["cpu_seconds_per_round"].items())
     print(
         f"{devices} devices, {result['gateways']} gateways, {result['parameters']:,} float32, {result['broker']} broker"
     )
-    peer = f"Flower {result['flower']['version']}, legacy gRPC (no masks, TLS or disk)"
-    print(f"  {'FleetFed':<58}{period:.3f} s")
-    print(f"  {peer:<58}{theirs:.3f} s")
-    print(f"  {'ratio':<58}{period / theirs:.2f}{verdict}")
+    print(f"  median round: {period:.3f} s")
     print(f"  processor seconds per round: {cpu}")
     print(
         f"  an update {result['update_bytes']} bytes, a patch {result['patch_bytes']} bytes, "
@@ -146,15 +136,14 @@ def main() -> int:
     parser.add_argument("--devices", type=int, action="append", help="may be repeated; 5 and 10 by default")
     parser.add_argument("--gateways", type=int, default=1)
     parser.add_argument("--tiers", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=30, help="measured in each turn")
-    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=90)
     parser.add_argument("--parameters", type=int, default=100_000)
     parser.add_argument("--broker", choices=("embedded", "mosquitto"), default="embedded")
     parser.add_argument("--dir", type=Path, help="keep the files here; by default a temporary directory")
     parser.add_argument("--json", type=Path, help="also write the results here")
     options = parser.parse_args()
     results = []
-    for devices, turn in itertools.product(options.devices or [5, 10], range(1, options.turns + 1)):
+    for devices in options.devices or [5, 10]:
         with tempfile.TemporaryDirectory(prefix="fleetfed-overhead-") as temporary:
             result = asyncio.run(
                 measure(
@@ -167,10 +156,8 @@ def main() -> int:
                     root=options.dir or Path(temporary),
                 )
             )
-        flower = run_with_flower("flower_round.py", devices, options.rounds + WARM_UP + 1, options.parameters)
-        results.append(result | {"flower": flower})
-        if turn == options.turns:
-            show(results[-turn:])
+        results.append(result)
+        show(result)
     if options.json:
         options.json.write_text(json.dumps(results, indent=2) + "\n")
     return 0

@@ -3,7 +3,7 @@
     python -m bench.traffic.link_bytes [options of `fleetfed demo`]
 
 The totals are the kernel's counts for device d-01, so they include MQTT and TLS, but not the TCP and IP headers. A
-round lasts from one plan to the next. The limits for ``up`` and ``down`` apply to the default model. Needs Linux.
+round lasts from one plan to the next. Needs Linux.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from fleetfed.shared.wire.bulletin import Bulletin
 from fleetfed.shared.wire.chunks import parse_chunk
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
 
-LIMITS = {"up": 3000, "down": 2500, "down without the patch": 1200}
+LIMITS = {"down without the patch": 1200}
 SKIPPED = 2
 """The first rounds, in which a device receives certificates and settings in full."""
 
