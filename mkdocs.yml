@@ -93,6 +93,7 @@ nav:
           - how-to/data.md
           - how-to/statistics.md
           - how-to/python.md
+          - how-to/compare.md
           - how-to/metrics.md
           - how-to/tracking.md
           - how-to/rounds.md

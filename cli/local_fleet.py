@@ -180,6 +180,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         _compared("total upload, on the wire", report.wire_bytes_up, report.float32_bytes_up),
         _compared("total download", report.wire_bytes_down, report.float32_bytes_down),
         "",
+        *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",
         f"Report: {directory / 'report.html'} (see also report.json, {report.metric}.png and logs/ next to it)",
         f"Model, as applications on each device see it: {released / 'model.tflite'}",

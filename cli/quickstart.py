@@ -18,7 +18,7 @@ _DIRECTORY: Final = Path("fleet")
 
 @click.command(
     epilog=output.example(
-        "fleetfed quickstart cnn.keras recordings/",
+        "fleetfed quickstart cnn.keras recordings/ --compare",
         "fleetfed quickstart mymodel.py:net table.csv --label humidity --ignore time --devices 5",
         "fleetfed quickstart wrist recordings/ --rounds 50 --keep",
         "fleetfed quickstart --rounds 10",
@@ -40,6 +40,11 @@ _DIRECTORY: Final = Path("fleet")
     default=True,
     help="Whether a fifth of the devices' files may be pooled as a validation set. Without one, the devices score the "
     "model on their own held-out examples.",
+)
+@click.option(
+    "--compare",
+    is_flag=True,
+    help="Compare the result with float32 FedAvg, central training and each device alone, in a table and a plot.",
 )
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a [rounds] setting. Repeatable.")
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")

@@ -251,7 +251,7 @@ async def _follow(
             continue
         seen, over = number, status.state in ("idle", "finished", "paused")
         for entry in reversed(entries):
-            history.append(row := _row(entry, devices.get(entry.round, ()), ready=status.devices_ready))
+            history.append(row := history_row(entry, devices.get(entry.round, ()), ready=status.devices_ready))
             show(progress_line(row))
             # A slow function must not block the connection.
             stopped = None if stop is None else await asyncio.to_thread(stop, row)
@@ -266,7 +266,7 @@ async def _follow(
             return history
 
 
-def _row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready: int) -> dict[str, Any]:
+def history_row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready: int) -> dict[str, Any]:
     """Return a round of the coordinator's history with the columns of a `Run`."""
     missing = Counter(silent=aborts.silent_devices(entry))
     for counts in (entry.declined, entry.rejected, entry.excluded):

@@ -14,8 +14,8 @@ _MOST_LABELED: Final = 16
 """Most classes for which the cells of a confusion matrix have room for their numbers."""
 
 
-def new_axes() -> Any:
-    """Return the axes of a new figure.
+def new_figure() -> Any:
+    """Return a new figure.
 
     Raises:
         ConfigError: Matplotlib is not installed.
@@ -23,7 +23,12 @@ def new_axes() -> Any:
     extras.require("notebook", "matplotlib", purpose="plotting")
     from matplotlib import pyplot
 
-    return pyplot.subplots(layout="constrained")[1]
+    return pyplot.figure(layout="constrained")
+
+
+def new_axes() -> Any:
+    """Return the axes of a `new_figure`."""
+    return new_figure().subplots()
 
 
 def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:

@@ -17,7 +17,11 @@ from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, 
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
-from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.comparison.compare import compare, print_bar
+from fleetfed.sdk.comparison.experiment import Experiment
+from fleetfed.sdk.comparison.result import Comparison
+from fleetfed.sdk.comparison.scoring import Evaluate
+from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.control.replies import MetricReport
@@ -96,6 +100,7 @@ class Run:
         variates: SCAFFOLD's control variates, which a simulation needs to resume.
         times: Each device's training time in the last simulated round, in seconds. These times determine the next
             round's time limit.
+        experiment: A simulation's inputs, for `compare`. It refers to the devices' data, and is never saved or pickled.
     """
 
     model: bytes
@@ -109,6 +114,7 @@ class Run:
     clips: ClipState | None = None
     variates: ControlVariates = field(default_factory=ControlVariates)
     times: tuple[float, ...] = ()
+    experiment: Experiment | None = None
 
     def __repr__(self) -> str:
         score = next(filter(None, map(Score.of, reversed(self.history))), None)
@@ -142,7 +148,33 @@ class Run:
             history=self.history[:rounds],
             best_model=model,
             best_rounds=rounds,
+            experiment=self.experiment,
         )
+
+    def compare(self, validation: Data | Evaluate | None = None, *, progress: bool = True) -> Comparison:
+        """Train float32 FedAvg, a central model and each device alone, and compare them with this run.
+
+        The baselines repeat the last call of `simulate`, from the model that it started with. They train in this
+        process and read the data again, so do not change it in between. See docs/how-to/compare.md.
+
+        Args:
+            validation: The examples on which all models are measured. The default is the run's validation set, or
+                else all devices' held-out examples, or else their training examples. Alternatively, pass a function
+                that takes a model's tensors by name and returns its metrics by name.
+            progress: Whether to print a progress bar for each baseline.
+
+        Raises:
+            ConfigError: The run does not come directly from `simulate`, no round made a version, or the data cannot
+                be read. For a model with only weights, neither a trainer nor a function can measure it.
+        """
+        if self.experiment is None:
+            raise ConfigError(
+                "cannot compare the run: it does not have the devices' data. Only a run that `simulate` returns has "
+                "it, and saving or pickling drops it. Call simulate(model, data, rounds).compare(), with `checkpoint` "
+                "to reuse a simulation or `replay` to repeat a real fleet's rounds"
+            )
+        show = print_bar if progress else lambda *_: None
+        return compare(self.experiment, self.model, self.history, validation=validation, progress=show)
 
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the model's outputs, such as the probability of each class.

@@ -6,10 +6,13 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.wire.metric import Metric
+
+if TYPE_CHECKING:
+    from fleetfed.sdk.comparison.result import Comparison
 
 _FLOAT32: Final = 4
 
@@ -108,6 +111,7 @@ class Report:
         setup_seconds: seconds until the first round opened.
         privacy: value of `privacy.Level`.
         who_learned_what: description of who could read what.
+        comparison: the run and its baselines. The file has it only with ``--compare``.
     """
 
     metric: Metric
@@ -143,6 +147,7 @@ class Report:
     privacy: str = "plain"
     who_learned_what: str = ""
     wire_by_round: list[dict[str, Any]] = field(default_factory=list)
+    comparison: Comparison | None = None
 
     @property
     def identical(self) -> bool:
@@ -151,7 +156,9 @@ class Report:
 
     def to_json(self) -> dict[str, Any]:
         """Return the content of the file as plain values."""
-        return {name.replace("score", self.metric): value for name, value in asdict(self).items()}
+        table = {name.replace("score", self.metric): value for name, value in asdict(self).items()}
+        del table["comparison"]
+        return table | ({"comparison": self.comparison.to_json()} if self.comparison else {})
 
 
 def overhead(rounds: Sequence[RoundFacts], trained: Iterable[tuple[int, int]]) -> list[float]:

@@ -121,6 +121,7 @@ class Checkpoint:
             model=stored["model"],
             card=ModelCard.decode(stored["card"]),
             module=start.module,
+            experiment=start.experiment,
             history=list(stored["history"]),
             state=ServerState.decode(stored["state"]),
             clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(data)),

@@ -22,6 +22,7 @@ from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk import pytorch
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.cohort import cohort_for, cohort_warning
+from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.data.sources import Data, DataSource, FleetData, by_device
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
@@ -179,7 +180,19 @@ def simulate(
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
         evaluator = Evaluator(source.config, arrays=source.arrays, module=start.module)
         evaluator.evaluate(start.model, start.card)
-    run, kept = start, None
+    recorded = recorded_rounds(Path(replay)) if replay and checkpoint is None else []
+    experiment = Experiment(
+        initial=InitialModel(start.model, start.card, start.module),
+        config=configured.rounds,
+        devices={device.id: device.data for device in devices},
+        labels={device.id: device.labels for device in devices},
+        validation=None if validation is None else sources[-1],
+        seed=seed,
+        trainer=trainer,
+        earlier=len(start.history),
+        recorded={signed.plan.round: signed.plan.train for signed, _ in recorded},
+    )
+    run, kept = replace(start, experiment=experiment), None
     if checkpoint is not None:
         if configured.rounds.privacy or replay or strategy is not None:
             raise ConfigError("`checkpoint` cannot be combined with `privacy`, `replay` or a custom server object")
@@ -190,7 +203,7 @@ def simulate(
             "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions, policy]),
         }
         kept = Checkpoint(Path(checkpoint).expanduser(), call, rounds)
-        run, finished = kept.load(start)
+        run, finished = kept.load(run)
         if progress and len(run.history) > len(start.history):
             print(f"Loaded {checkpoint}, which ends at round {run.history[-1]['round']}", flush=True)
         if finished:
@@ -215,7 +228,7 @@ def simulate(
             scaffold=scaffold,
             pace=pace,
         )
-        plans = _replayed(simulated, Path(replay)) if replay else _new(simulated, kept)
+        plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
         stack.enter_context(reported)
         for row in _rows(simulated, plans, first=len(start.history)):
             if progress:
@@ -337,8 +350,8 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
         yield simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices)), None
 
 
-def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:
-    for signed, members in recorded_rounds(state):
+def _replayed(simulated: SimulatedRounds, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> _Plans:
+    for signed, members in recorded:
         plan = signed.plan
         if plan.train.training.keep_state:
             raise ConfigError(f"replay: round {plan.round} uses keep_state, which cannot be simulated")

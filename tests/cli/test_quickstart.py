@@ -102,6 +102,19 @@ def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
     assert done.stdout.splitlines()[-1].split()[:3:2] == ["2", "2"], "round 2 has both devices"
 
 
+@pytest.mark.slow
+def test_compare_adds_the_baselines_to_the_report_and_plots_them(directory):
+    done = fleetfed(directory, "quickstart", "digits", "recordings", "--rounds", "2", "--compare", "--json")
+    assert done.returncode == 0, done.stderr
+    report = json.loads(done.stdout)
+    assert report == json.loads((directory / "fleet" / "report.json").read_text())
+    rows = report["comparison"]["rows"]
+    assert list(rows) == ["FleetFed", "float32 FedAvg", "central", "each device alone", "initial model"]
+    assert rows["FleetFed"]["curve"][1:] == pytest.approx(report["accuracy_by_round"])
+    assert rows["float32 FedAvg"]["curve"] == pytest.approx(rows["FleetFed"]["curve"], abs=0.05)
+    assert (directory / "fleet" / "comparison.png").read_bytes().startswith(b"\x89PNG")
+
+
 def test_an_option_that_a_resumed_fleet_would_ignore_is_rejected(directory, capsys):
     assert run(["quickstart", "--epochs", "9"]) == 2
     assert "--epochs applies only to a new fleet" in capsys.readouterr().err

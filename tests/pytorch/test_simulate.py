@@ -47,6 +47,16 @@ def test_simulated_module_learns_and_is_returned_as_a_state_dict(tmp_path: Path)
     cnn().load_state_dict(safetensors.torch.load_file(run.save(tmp_path / "cnn.safetensors")))
 
 
+def test_baselines_of_a_module_learn_without_changing_it() -> None:
+    module = cnn()
+    before = copy.deepcopy(module.state_dict())
+    rows = fleetfed.simulate(module, DEVICES, 3, progress=False).compare().rows
+    scores = {name: row.metrics["accuracy"] for name, row in rows.items()}
+    assert scores["float32 FedAvg"] == pytest.approx(scores["FleetFed"], abs=0.05)
+    assert scores["central"] > scores["each device alone"] > scores["initial model"]
+    torch.testing.assert_close(module.state_dict(), before, atol=0, rtol=0)
+
+
 def test_a_module_learns_under_differential_privacy() -> None:
     module, devices = nn.Sequential(nn.Flatten(), nn.Linear(64, 10)), fleetfed.partition(X, Y, devices=20, by="iid")
     privacy = {"epsilon": 1000, "noise_multiplier": 0.2, "participations": 8}

@@ -36,7 +36,7 @@ class Evaluator:
 
     Args:
         config: The validation set.
-        arrays: Its examples in memory, as for `dataset.load`.
+        arrays: Its examples in memory, as for `dataset.load`, or a `Dataset` that fits the model.
         module: The PyTorch module, as for `Model`.
 
     Raises:
@@ -111,6 +111,8 @@ class Evaluator:
         return float(np.unique(y, return_counts=True)[1].max(initial=0)) / max(y.size, 1)
 
     def _load(self, card: ModelCard | None) -> Dataset:
+        if isinstance(self._arrays, Dataset):
+            return self._arrays
         try:
             data = dataset.load(self._config, card, arrays=self._arrays)
         except DataError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
@@ -15,19 +14,21 @@ from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.sdk.comparison import baselines
+from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, Stage
+from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
-from fleetfed.sdk.simulation.papers.datasets import Examples, FleetExamples
+from fleetfed.sdk.simulation.papers.datasets import FleetExamples
 from fleetfed.sdk.simulation.papers.tables import Settings, Table
 from fleetfed.sdk.simulation.simulate import simulate
+from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.version import VERSION
+from fleetfed.shared.wire.messages import Optimizer, Training
 
-CENTRAL: Final = "central"
-ALONE: Final = "each device alone"
-_RATES: Final = (0.001, 0.0002)
+_SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
 _FAST: Final = 0.8
 """Part of its work that a baseline does at Keras's default rate; the lower one then lets it settle."""
 
@@ -134,9 +135,9 @@ class Bench:
         )
 
     def _central(self, start: Run, federated: Measured) -> Measured:
-        x, y = (np.concatenate(arrays) for arrays in zip(*self._data.devices.values(), strict=True))
+        data = baselines.pool([Dataset(x, y) for x, y in self._data.devices.values()])
         accuracy = []
-        for number, score in enumerate(self._train(start, (x, y), federated.examples), start=1):
+        for number, score in enumerate(self._train(start, data, federated.examples), start=1):
             self._show(f"  round {number:>3}  accuracy {score:.4f}")
             accuracy.append(score)
         return Measured(accuracy=accuracy, examples=federated.examples)
@@ -147,19 +148,18 @@ class Bench:
         work, scores = sum(federated.examples), list[float]()
         for name, share in sorted(shares.items()):
             own = max(round(work * share / sum(shares.values())), 1)
-            scores += self._train(start, self._data.devices[name], [own])
+            x, y = self._data.devices[name]
+            scores += self._train(start, Dataset(x, y), [own])
             self._show(f"  {name}  accuracy {scores[-1]:.4f}")
         return Measured(accuracy=[float(np.mean(scores))], examples=[work])
 
-    def _train(self, start: Run, data: Examples, work: Sequence[int]) -> Iterator[float]:
+    def _train(self, start: Run, data: Dataset, work: Sequence[int]) -> Iterator[float]:
         """Train with Adam and without quantization; yield the accuracy after each number of examples in ``work``."""
-        rng, (x, y) = np.random.default_rng(self._seed), data
-        order = np.concatenate([rng.permutation(len(y)) for _ in range(math.ceil(sum(work) / len(y)))])
-        slower = int(_FAST * sum(work))
-        with Model(start.model, start.card) as model:
-            for begin, end in itertools.pairwise(itertools.accumulate(work, initial=0)):
-                for rate, part in zip(_RATES, np.split(order[begin:end], [max(slower - begin, 0)]), strict=True):
-                    if len(part):
-                        model.train_epoch(x, y, optimizer=Adam(lr=rate), order=part)
-                result = model.evaluate(*self._data.test)
-                yield result.score_sum / result.examples
+        slower, stages = int(_FAST * sum(work)), list[Stage]()
+        for begin, end in itertools.pairwise(itertools.accumulate(work, initial=0)):
+            middle = min(max(slower, begin), end)
+            stages += zip((middle - begin, end - middle), _SCHEDULE, strict=True)
+        models = baselines.train(InitialModel(start.model, start.card), data, stages, seed=self._seed)
+        for model in itertools.islice(models, 1, None, 2):
+            result = model.evaluate(*self._data.test)
+            yield result.score_sum / result.examples

@@ -9,7 +9,8 @@ from typing import Any, Final
 import numpy as np
 from matplotlib.figure import Figure
 
-from fleetfed.sdk.simulation.papers.measure import ALONE, Measured
+from fleetfed.sdk.comparison.baselines import ALONE
+from fleetfed.sdk.simulation.papers.measure import Measured
 from fleetfed.sdk.simulation.papers.tables import Table
 from fleetfed.shared.system.output import format_size
 

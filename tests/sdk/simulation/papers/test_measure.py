@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from fleetfed_testing.simulated_digits import X, Y
 
+from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples
-from fleetfed.sdk.simulation.papers.measure import ALONE, CENTRAL, Bench, Measured
+from fleetfed.sdk.simulation.papers.measure import Bench, Measured
 from fleetfed.sdk.simulation.papers.tables import Table
 from fleetfed.shared.errors import ConfigError
 

@@ -1,0 +1,89 @@
+"""Train the baselines. None of them uses a fleet's weighting, clips, quantization, sketch or patches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.training.optimizer import rule_of
+from fleetfed.device.training.trainer import Floats, TrainingDeclinedError
+from fleetfed.sdk.comparison.devices import Devices
+from fleetfed.sdk.comparison.experiment import InitialModel, Round
+from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.wire.messages import Training
+
+FEDAVG: Final = "float32 FedAvg"
+CENTRAL: Final = "central"
+ALONE: Final = "each device alone"
+
+Stage = tuple[int, Training]
+"""A number of examples, and the optimizer settings and class weights with which to train on them."""
+
+
+def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, dict[str, int]]]:
+    """Average the participants' models by their numbers of examples (McMahan et al. 2017, algorithm 1).
+
+    Yields:
+        After each round, the weights, and the examples that each device processed. A device whose trainer declines or
+        diverges is left out of that round.
+    """
+    weights = devices.experiment.initial.weights
+    for each in rounds:
+        devices.load(weights)
+        total, examples, seen = np.zeros(len(weights)), 0, {}
+        for name, training in each.participants.items():
+            try:
+                trained = devices.trainer(name).train(devices.task(name, each.number, training))
+            except TrainingDeclinedError:
+                continue
+            if np.isfinite(trained.delta).all():
+                total += trained.examples * trained.delta.astype(np.float64)
+                examples += trained.examples
+                seen[name] = trained.seen
+        weights = (weights + total / max(examples, 1)).astype(np.float32)
+        yield weights, seen
+
+
+def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed: int) -> Iterator[Model]:
+    """Train in one place, and yield the same interpreter after each stage.
+
+    The shuffled epochs and the optimizer's state continue from one stage to the next.
+    """
+    rng, card, order = np.random.default_rng(seed), initial.card, np.empty(0, dtype=np.int64)
+    with initial.open() as model:
+        for examples, training in stages:
+            while len(order) < examples:
+                order = np.concatenate([order, rng.permutation(len(data))])
+            chosen, order = np.split(order, [examples])
+            optimizer, by_class = rule_of(training, noise=0), class_weights(training.class_weight, card, data)
+            for start in range(0, examples, card.batch):
+                x, y = data.batch(rows := chosen[start : start + card.batch])
+                w = weighted(card, y, data.weights(rows), by_class)
+                model.train_epoch(x, y, optimizer=optimizer, order=np.arange(len(rows)), w=w)
+            yield model
+
+
+def pool(parts: Sequence[Dataset]) -> Dataset:
+    """Return the examples of several devices as one dataset. Those without sample weights get the weight 1.
+
+    Raises:
+        ConfigError: The devices' targets or sample weights differ in shape.
+    """
+    batches, weights = [part.batch(np.arange(len(part))) for part in parts], [part.weights() for part in parts]
+    try:
+        (x, y), w = map(np.concatenate, zip(*batches, strict=True)), None
+        if (like := next((each for each in weights if each is not None), None)) is not None:
+            ones = np.ones((len(y), *like.shape[1:]), like.dtype)
+            pairs = zip(parts, weights, strict=True)
+            w = np.concatenate([ones[: len(part)] if own is None else own for part, own in pairs])
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"cannot pool the devices' data: {error}. Give targets and sample weights the same shape on all devices"
+        ) from error
+    # Batches are scaled already, and a scale of 0 keeps integers.
+    return Dataset(x, y, tuple(float(bool(scale)) for scale in parts[0].scales), w=w)

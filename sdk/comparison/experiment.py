@@ -1,0 +1,102 @@
+"""What a run started from, so that baselines can repeat its training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from types import NoneType
+from typing import Any, Self
+
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.device.training.data import TrainingData
+from fleetfed.device.training.trainer import Floats, Trainer
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.wire.messages import Training, TrainPurpose
+
+Row = Mapping[str, Any]
+"""A row of a run's history."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class InitialModel:
+    """The model file that all baselines start from, with its card and its PyTorch module, if any."""
+
+    file: bytes
+    card: ModelCard
+    module: Any = None
+
+    @property
+    def weights(self) -> Floats:
+        """A copy of the weights, of shape (parameters,)."""
+        return read_weights(self.file, self.card.table)
+
+    def open(self) -> Model:
+        """Return a new interpreter."""
+        return Model(self.file, self.card, module=self.module)
+
+    def file_with(self, weights: Floats) -> bytes:
+        """Return the model file with other weights."""
+        file = bytearray(self.file)
+        write_weights(file, self.card.table, weights)
+        return bytes(file)
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """A round that made a version: its number, its common training settings, and those of each participant."""
+
+    number: int
+    training: Training
+    participants: Mapping[str, Training]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Experiment:
+    """The inputs of a run. It is pickled as None, so that sharing a run never shares the devices' data.
+
+    Attributes:
+        initial: The model that the run started from.
+        config: The configuration of rounds.
+        devices, labels: Each device's data and labels, by its id.
+        validation, seed, trainer: As in `simulate`.
+        earlier: The number of rows in the history that precede the initial model.
+        recorded: What a replayed fleet trained, by round. It takes precedence over ``config``.
+    """
+
+    initial: InitialModel
+    config: RoundConfig
+    devices: Mapping[str, DataSource]
+    validation: DataSource | None
+    seed: int
+    labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    trainer: Callable[[str, TrainingData], Trainer] | None = None
+    earlier: int = 0
+    recorded: Mapping[int, TrainPurpose] = field(default_factory=dict)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return NoneType, ()
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+    def rows(self, history: Sequence[Row]) -> list[Row]:
+        """Return the rows of the rounds that made a version after the initial model."""
+        return [row for row in history[self.earlier :] if row["version"]]
+
+    def round_of(self, row: Row) -> Round:
+        """Return who trained in one of `rows`, and how."""
+        if recorded := self.recorded.get(row["round"]):
+            common, overrides = recorded.training, recorded.training_for
+        else:
+            count, overrides = row["version"] - 1, self.config.training_for
+            common = self.config.training.for_round(count, self.initial.card.optimizer)
+            common = replace(common, live_statistics=count <= self.config.statistics_rounds)
+
+        def training_of(device: str) -> Training:
+            labels = self.labels.get(device, {}).items()
+            return next((each.apply(common) for each in overrides if each.labels.items() <= labels), common)
+
+        return Round(row["round"], common, {device: training_of(device) for device in row["participants"]})

@@ -1,0 +1,70 @@
+"""Choose the examples of a comparison, and measure any weights on them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
+from fleetfed.device.training.trainer import EvaluatingTrainer, Floats, TrainingDeclinedError
+from fleetfed.sdk.comparison.baselines import pool
+from fleetfed.sdk.comparison.devices import Devices
+from fleetfed.sdk.data.sources import Data, DataSource
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.table import split_weights
+from fleetfed.shared.wire.messages import Training
+
+Evaluate = Callable[[dict[str, Floats]], Mapping[str, float]]
+"""Returns metrics by name, for a model's tensors by name."""
+Scorer = Callable[[Floats], Measurement]
+"""Measures weights of shape (parameters,)."""
+
+
+def make_scorer(devices: Devices, validation: Data | Evaluate | None) -> tuple[Scorer, str]:
+    """Return a scorer, and a description of its examples. `Run.compare` describes the choice and the errors."""
+    initial, source = devices.experiment.initial, devices.experiment.validation
+    if callable(validation):
+        return partial(_call, validation, initial.card), "your function's examples"
+    if validation is not None:
+        source = DataSource.of(validation, DataConfig(), name="validation")
+    if source is not None:
+        description = "the validation set"
+    elif not initial.card.signatures and initial.module is None:
+        return partial(_ask_trainers, devices), "all devices' held-out examples"
+    else:
+        training, holdout = zip(*map(devices.examples, devices.experiment.devices), strict=True)
+        held = [each for each in holdout if len(each)]
+        source = DataSource(DataConfig(), pool(held or training))
+        description = f"all devices' {'held-out' if held else 'training'} examples"
+    evaluator = Evaluator(source.config, arrays=source.arrays, module=initial.module)
+    return lambda weights: validate(evaluator, initial.file_with(weights), initial.card), description
+
+
+def _call(evaluate: Evaluate, card: ModelCard, weights: Floats) -> Measurement:
+    names = (slot.name for slot in card.tensors)
+    found = evaluate(dict(zip(names, split_weights(weights.copy(), card.table), strict=True)))
+    if not isinstance(found, Mapping) or not found:
+        raise ConfigError(f"`validation` returned {found!r}. It must return metrics by name, such as {{'error': 0.1}}")
+    return Measurement(values={name: float(value) for name, value in found.items()})
+
+
+def _ask_trainers(devices: Devices, weights: Floats) -> Measurement:
+    card, found = devices.experiment.initial.card, []
+    devices.load(weights)
+    for name in devices.experiment.devices:
+        if isinstance(trainer := devices.trainer(name), EvaluatingTrainer):
+            with suppress(TrainingDeclinedError):
+                found.append(trainer.evaluate(devices.task(name, 0, Training())))
+    if not any(examples := [each.examples for each in found]):
+        raise ConfigError(
+            f"cannot score model {card.name}: it has only weights, and no trainer evaluated any examples. Add "
+            "`evaluate` to the trainer, or pass a function, as in compare(lambda tensors: {'accuracy': ...})"
+        )
+    score, loss = np.average([(each.score, each.loss) for each in found], axis=0, weights=examples).tolist()
+    return Measurement(values={card.metric.value: score, "loss": loss})

@@ -1,0 +1,174 @@
+"""`Run.compare` on simulated runs."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.simulated_digits import X, Y, run
+
+from fleetfed import Run
+from fleetfed.device.training.trainer import Evaluated, Trained, TrainingTask
+from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, FEDAVG
+from fleetfed.sdk.comparison.compare import INITIAL, RUN
+from fleetfed.shared.errors import ConfigError
+
+PAIR = {"a": (X[:60], Y[:60]), "b": (X[60:100], Y[60:100])}
+TEST = X[200:], Y[200:]
+
+
+@dataclass
+class Halfway:
+    """A custom trainer that moves the only weight halfway to its goal."""
+
+    goal: float
+    examples: int
+
+    def prepare(self, card: object) -> str:
+        return ""
+
+    def train(self, task: TrainingTask) -> Trained:
+        w = (task.tensors()["w"] + self.goal) / 2
+        return Trained.from_tensors(task, {"w": w}, examples=self.examples, training_loss=0.0)
+
+
+class Evaluating(Halfway):
+    def evaluate(self, task: TrainingTask) -> Evaluated:
+        return Evaluated(loss=abs(task.tensors()["w"].item() - self.goal), examples=self.examples)
+
+
+def run_custom(rounds: int, *trainers: Halfway, **settings: Any) -> Run:
+    file, card = build_from_tensors({"w": np.zeros(1, np.float32)}, name="point")
+    data: dict[str, Any] = {str(index): {} for index in range(len(trainers))}
+    return run(rounds, Run(model=file, card=card), data, trainer=lambda name, _: trainers[int(name)], **settings)
+
+
+def weight(tensors: dict[str, Any]) -> dict[str, float]:
+    return {"w": tensors["w"].item()}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_fedavg_is_the_exact_mean_by_examples_whatever_limits_the_run() -> None:
+    rows = run_custom(2, Halfway(8000, 3_000_000), Halfway(0, 1_000_000), weight_cap=1).compare(weight).rows
+    assert rows[FEDAVG].curve == (0, 3000, 4500)
+    assert rows[FEDAVG].traffic == 2 * 2 * (4 + 4)
+    assert rows[ALONE].metrics == {"w": (6000 + 0) / 2}
+    assert rows[RUN].metrics["w"] < 4000
+    assert CENTRAL not in rows
+
+
+def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:
+    present = {1: "01", 2: "0", 3: "12"}
+    trainers = (Halfway(goal, 10) for goal in (0.0, 0.004, 0.008, 1.0))
+    result = run_custom(2, *trainers, minimum_cohort=2, pace=lambda name, at: 0.0 if name in present[at] else None)
+    rows = result.compare(weight).rows
+    assert rows[FEDAVG].curve == pytest.approx((0, 0.001, 0.0035))
+    assert rows[ALONE].metrics["w"] == pytest.approx((0 + 0.003 + 0.004) / 3)
+
+
+def test_fedavg_repeats_the_local_training_of_a_continued_run() -> None:
+    exact: dict[str, Any] = {"mode": "plain", "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
+    first = run(1, data=PAIR, validation=TEST, **exact)
+    unequal: dict[str, Any] = {
+        "policy": {"same_work": False},
+        "device_labels": {"b": {"class": "fast"}},
+        "training_for": [{"labels": {"class": "fast"}, "epochs": 2}],
+    }
+    second = run(2, first, PAIR, validation=TEST, learning_rate=0.01, monitor="loss", seed=5, **exact, **unequal)
+    rows = second.compare().rows
+    assert rows[RUN].curve == pytest.approx([row["loss"] for row in second.history])
+    assert rows[FEDAVG].curve == pytest.approx(rows[RUN].curve, abs=1e-4)
+    assert {rows[name].examples for name in (FEDAVG, CENTRAL, ALONE)} == {rows[RUN].examples}
+
+
+def test_central_training_learns_the_classes_that_no_device_learns_alone() -> None:
+    data = [(X[label == Y], Y[label == Y]) for label in (0, 1)]
+    comparison = run(3, data=data, epochs=8, learning_rate=0.01).compare((X[Y < 3], Y[Y < 3]))
+    assert comparison.rows[ALONE].recall == {"0": 0.5, "1": 0.5, "2": 0}
+    assert comparison.rows[CENTRAL].recall == pytest.approx({"0": 1, "1": 1, "2": 0}, abs=0.1)
+    assert comparison.rows[CENTRAL].worst_class == "2"
+
+
+def test_run_without_validation_set_is_measured_on_held_out_examples() -> None:
+    result = run(2, data=PAIR, monitor="loss")
+    comparison = result.compare()
+    assert comparison.title == "After 2 rounds, on all devices' held-out examples"
+    assert comparison.rows[RUN].curve[:2] == pytest.approx([row["holdout_loss"] for row in result.history], abs=1e-3)
+    assert np.isnan(result.compare(TEST).rows[RUN].curve).tolist() == [False, True, False]
+
+
+def test_run_without_any_test_data_is_measured_on_weighted_training_examples() -> None:
+    result = run(1, data=[PAIR["a"], (*PAIR["b"], np.full(40, 2.0))], holdout=0)
+    comparison = result.compare()
+    assert comparison.title == "After 1 round, on all devices' training examples"
+    pooled = X[:100], Y[:100], np.repeat([1.0, 2.0], [60, 40])
+    assert comparison.rows[RUN].metrics == pytest.approx(result.evaluate(pooled))
+
+
+def test_model_with_only_weights_needs_an_evaluating_trainer_or_a_function() -> None:
+    rows = run_custom(1, Evaluating(0.004, 30), Evaluating(0, 10)).compare().rows
+    assert rows[INITIAL].metrics["loss"] == pytest.approx(0.003)
+    assert rows[FEDAVG].metrics["loss"] == pytest.approx(0.00225)
+    result = run_custom(1, Halfway(0.004, 30), Halfway(0, 10))
+    with pytest.raises(ConfigError, match="no trainer evaluated any examples"):
+        result.compare()
+    with pytest.raises(ConfigError, match="must return metrics by name"):
+        result.compare(lambda tensors: {})
+
+
+def test_notes_report_diverged_trainings_and_a_sample_of_devices() -> None:
+    trainers = [Halfway(0.002, 10) for _ in range(51)]
+    result = run_custom(1, *trainers)
+    trainers[0].goal = np.inf
+    comparison = result.compare(weight)
+    assert comparison.rows[FEDAVG].metrics["w"] == pytest.approx(0.001)
+    assert "diverged or were declined in float32 FedAvg, which the baselines lack: 1." in str(comparison)
+    assert "50 of the 51 devices" in str(comparison)
+
+
+def test_pickled_run_keeps_its_model_but_neither_data_nor_trainer() -> None:
+    result = run_custom(1, Halfway(0.004, 30), Halfway(0, 10))
+    loaded, comparison = pickle.loads(pickle.dumps((result, result.compare(weight))))
+    assert loaded.model == result.model
+    assert comparison == copy.deepcopy(result).compare(weight)
+    with pytest.raises(ConfigError, match="does not have the devices' data"):
+        loaded.compare()
+
+
+def test_best_version_from_a_checkpoint_has_the_same_comparison(tmp_path: Path) -> None:
+    first, again = (run(1, data=PAIR, validation=TEST, checkpoint=tmp_path / "run") for _ in range(2))
+    assert again.best.compare() == first.compare()
+
+
+def test_run_with_only_aborted_rounds_cannot_be_compared() -> None:
+    with pytest.raises(ConfigError, match="no round made a version"):
+        run(1, labels={"ward": "3"}, stop=bool).compare()
+
+
+def test_progress_prints_one_full_bar_per_baseline(capsys: pytest.CaptureFixture[str]) -> None:
+    result = run(1, data=PAIR)
+    result.compare(progress=False)
+    result.compare()
+    assert capsys.readouterr().out.splitlines() == [f"{name:<18}[{'#' * 30}]" for name in (FEDAVG, CENTRAL, ALONE)]
+
+
+@pytest.mark.tensorflow
+@pytest.mark.parametrize("task", ["regression", "reconstruction"])
+def test_model_without_classes_is_compared_by_its_error(task: str) -> None:
+    import keras
+
+    keras.utils.set_random_seed(1)
+    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(3)])
+    model.compile(loss="mse", optimizer=keras.optimizers.SGD(0.02))
+    inputs = np.random.default_rng(1).normal(size=(2, 200, 3)).astype(np.float32)
+    comparison = run(15, model, [(x, -x if task == "regression" else None) for x in inputs]).compare()
+    errors = {name: row.metrics["error"] for name, row in comparison.rows.items()}
+    assert errors[CENTRAL] < errors[FEDAVG] < errors[INITIAL] / 2
+    assert comparison.metric == "error"
+    assert "worst class" not in str(comparison)
