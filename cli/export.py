@@ -31,6 +31,8 @@ class _Facts(TypedDict, total=False):
     bytes: int
     patch: Path
     patch_bytes: int
+    mean: tuple[float, ...]
+    std: tuple[float, ...]
     compared: list[_Compared]
 
 
@@ -178,9 +180,11 @@ def _write(
         from fleetfed.models.export.integer import make_integer_file
 
         assert comparison is not None
-        files["int8"] = make_integer_file(trained, comparison.x)
+        files["int8"] = make_integer_file(trained, card, comparison.x)
         write_atomic(out, files["int8"])
         facts: _Facts = {"bytes": len(files["int8"])}
+        if card.inputs[0].std:
+            facts |= {"mean": card.inputs[0].mean, "std": card.inputs[0].std}
     else:
         small = inference_card(plain, card)
         facts = {"card": out.with_suffix(".card"), "bytes": len(plain)}
@@ -197,6 +201,6 @@ def _write(
         facts["compared"] = [
             {"weights": name, "bytes": len(each), "metric": score.metric, "value": score.value}
             for name, each in files.items()
-            for score in [comparison.score(each)]
+            for score in [comparison.score(each, standardized=name == "int8")]
         ]
     return facts

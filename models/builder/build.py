@@ -123,7 +123,7 @@ def build(
             autoencoder = main.autoencodes or main.task is Task.RECONSTRUCTION
             raw = standardized_input(programs, standardize, autoencoder=autoencoder)
             stack.enter_context(standardizing(model, raw, autoencoder=autoencoder))
-            programs = trace_model(model, batch=batch, **hints)
+            programs = trace_model(model, batch=batch, std=raw.std if autoencoder else (), **hints)
         name = name or sources.valid_name(model.name)
         _check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):

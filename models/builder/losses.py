@@ -16,6 +16,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 from typing import Any
 
 import keras
@@ -48,6 +49,7 @@ _NUMERIC = frozenset(
     }
 )
 _KNOWN = _NUMBERED | _ONE_HOT | _BINARY | _NUMERIC
+_DISTANCES = frozenset({"huber", "log_cosh", "mean_absolute_error", "mean_squared_error"})
 _CLASSES = (Task.CLASSIFICATION, Task.MULTI_LABEL)
 _PRODUCTS = frozenset({"BatchMatMulV2", "Conv2D", "Einsum", "MatMul"})
 _SCORES = _PRODUCTS | {"Add", "AddV2", "BiasAdd", "Elu", "LeakyRelu", "Relu", "Relu6", "Selu", "Tanh"}
@@ -91,6 +93,8 @@ class Hints:
     task: str = ""
     y: Any = None
     target_shape: tuple[int, ...] | None = None
+    std: tuple[float, ...] = ()
+    """The standard deviation of each feature, for a standardizing autoencoder."""
 
 
 def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints: Hints) -> Objective:
@@ -140,11 +144,19 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
             heads.append(replace(head, one_hot=head.one_hot and given is not None))
             continue
         head = custom_loss.fitted(candidates, model.name)
+        if hints.std and head.output.loss in _DISTANCES and not head.output.custom_loss:
+            head = replace(head, function=partial(_in_deviations, head.function, hints.std))
         padding = find_padding(interface, index)
         if padding and len(head.output.steps) >= padding.axes:
             head = replace(head, output=replace(head.output, padding=padding))
         heads.append(head)
     return Objective(interface, tuple(heads), overridden)
+
+
+def _in_deviations(loss: Any, std: tuple[float, ...], target: Tensor, output: Tensor) -> Tensor:
+    """Return a loss in standard deviations. In raw units, training would ignore the quiet features."""
+    scale = 1 / np.array(std)
+    return loss(target * scale, output * scale)
 
 
 def _problem(model: keras.Model, what: str, instead: str) -> CannotBuildError:

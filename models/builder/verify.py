@@ -77,6 +77,8 @@ def verify_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: 
     rng = np.random.default_rng(0)
     examples = [rng.normal(size=(first_card.batch, *each.shape)).astype(each.dtype) for each in first_card.inputs]
     x = as_examples(first_card, examples)
+    if (raw := first_card.inputs[0]).std:
+        x = (x * raw.std + raw.mean).astype(x.dtype)
     with Model(first, first_card) as exact, Model(other, other_card) as packed:
         found, expected = packed.infer(x), exact.infer(x)
     error = max(_distance(part_of(found, each.name), part_of(expected, each.name), 0.0) for each in first_card.outputs)

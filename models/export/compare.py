@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.export.graph import interpreter_of
+from fleetfed.models.export.standardization import standardize
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.arrays import Array, join, part_of
@@ -40,16 +41,19 @@ class Comparison:
         self._card = card
         self._first: Array | None = None
 
-    def score(self, file: bytes) -> Score:
+    def score(self, file: bytes, *, standardized: bool = False) -> Score:
         """Return the accuracy or the error of the main output.
 
         Exported files cannot compute a custom loss. For such a model, the error is the distance from the outputs of the
-        first file that was scored.
+        first file that was scored. Set ``standardized`` for a file from `make_integer_file`. Errors are in raw units.
         """
-        card, outputs = self._card, predict(file, self.x)
+        card, first = self._card, self._card.inputs[0]
+        outputs = predict(file, standardize(self.x, card) if standardized else self.x)
+        main = part_of(outputs, card.output.name)
+        if standardized and first.std and card.autoencoder:
+            main[...] = main * first.std + first.mean
         if card.task not in (Task.CUSTOM, Task.NONE):
             return Score(Metric.for_classes(card.classes), float(score_examples(card, outputs, self.x, self._y).mean()))
-        main = part_of(outputs, card.output.name)
         self._first = main if self._first is None else self._first
         return Score(Metric.ERROR, float(np.abs(main - self._first).mean()))
 

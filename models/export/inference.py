@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from fleetfed.models.export import folding, fusing, lowering
 from fleetfed.models.export.graph import Graph, constants, parse, write
+from fleetfed.models.export.standardization import remove_standardization
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard, file_fields
 
@@ -19,12 +20,13 @@ _SIGNATURE: Final = b"infer"
 _LINKS: Final = ("condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
 
 
-def make_inference_file(data: bytes, *, unpack: bool = False) -> bytes:
+def make_inference_file(data: bytes, *, unpack: bool = False, standardized: ModelCard | None = None) -> bytes:
     """Reduce a model file to what inference needs.
 
     Args:
         data: a .tflite that infers and trains.
         unpack: whether constants that are stored packed, as a frozen base may be, become float32.
+        standardized: the card of a standardizing model, if the new file should take standardized values.
 
     Returns:
         A .tflite with one signature, ``infer``. It takes any number of examples unless the model has recurrent
@@ -48,6 +50,8 @@ def make_inference_file(data: bytes, *, unpack: bool = False) -> bytes:
     for graph in graphs:
         free &= folding.fold(graph, unpack=unpack)
         folding.open_loops(graph)
+        if standardized is not None and graph is graphs[0]:
+            remove_standardization(graph, standardized)
         fusing.fuse(graph)
         lowering.lower(graph)
     if not free:

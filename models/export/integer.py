@@ -9,19 +9,24 @@ import numpy as np
 
 from fleetfed.models.export.graph import Graph, Operator, parse
 from fleetfed.models.export.inference import make_inference_file
+from fleetfed.models.export.standardization import standardize
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
 MOST_EXAMPLES: Final = 500
 """More of them hardly change the ranges that are found."""
 
 
-def make_integer_file(data: bytes, examples: Array) -> bytes:
+def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     """Turn a model file into one that computes with integers only, from its inputs to its outputs.
+
+    If the model standardizes its input, the new file takes standardized values, and an autoencoder returns them.
 
     Args:
         data: a .tflite that infers and trains.
+        card: its card.
         examples: representative examples, as `Dataset.batch` returns them. The ranges of all values follow from the
             first `MOST_EXAMPLES`.
 
@@ -29,7 +34,8 @@ def make_integer_file(data: bytes, examples: Array) -> bytes:
         ConfigError: TensorFlow is not installed, or the model has an operation without an integer form.
     """
     extras.require("model", "tensorflow", purpose="exporting an int8 model")
-    plain = make_inference_file(data, unpack=True)
+    examples = standardize(examples, card)
+    plain = make_inference_file(data, unpack=True, standardized=card if card.inputs[0].std else None)
     graph = Graph(parse(plain), 0)
     ends = {end.tensorIndex: end.name.decode() for end in graph.model.signatureDefs[0].inputs}
     names = [ends[int(tensor)] for tensor in graph.body.inputs]

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.tensorflow
 def test_int8_export_is_small_and_close_to_the_float_model(name):
     ready = zoo.load(name)
     x = np.random.default_rng(3).uniform(-1, 1, size=(50, *ready.card.input_shape)).astype(np.float32)
-    made = make_integer_file(ready.data, x)
+    made = make_integer_file(ready.data, ready.card, x)
     assert len(made) < 2 * ready.card.parameters
     assert {str(each["dtype"]) for each in interpreter_of(made).get_tensor_details()} <= {
         "<class 'numpy.int8'>",

@@ -59,7 +59,7 @@ def test_an_export_in_tflite_micro_matches_the_trainable_file(name: str) -> None
 def test_an_int8_export_in_tflite_micro_matches_litert(name: str) -> None:
     model = zoo.load(name)
     examples = np.random.default_rng(3).uniform(-1, 1, size=(50, *model.card.input_shape)).astype(np.float32)
-    export = make_integer_file(model.data, examples)
+    export = make_integer_file(model.data, model.card, examples)
     compare(export, export, 2)
 
 
