@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseStage,
     as_canary,
+    blocked,
     candidate,
     due,
     judge,
@@ -144,6 +145,16 @@ class ReleaseObserver(Observer):
                 self.unconfirmed.add(Report.COMPARISON, what, round_=plan.round)
             tolerance = math.inf
         return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock())
+
+    def warnings(self) -> Iterable[str]:
+        """Return a warning if scores have blocked releases for several rounds."""
+        registry, recent = self.registry, self.registry.versions.recent
+        monitor = self.machine.run.config.monitor
+        scores = [(each.version, score) for each in recent if (score := Score.of(each.metrics, monitor))]
+        if not scores:
+            return []
+        log = registry.releases.rescored(scores[0][1].metric, self._metrics_of)
+        return [blocked(log, self._config, scores, registry.promote_command(scores[0][0]))]
 
     def next_deadline(self) -> int | None:
         """Return when the trial period of the latest release ends."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Final
@@ -43,6 +43,8 @@ _TOO_MANY: Final = 0.2
 """Part of a release's devices that hold it back from which it counts as worse."""
 _JURY: Final = 3
 """Fewest devices that hold a release back before it counts as worse."""
+_BLOCKED: Final = 3
+"""Versions in a row that score too badly for a release before the status reports it."""
 _SURE: Final = 1.645
 """Standard errors of a sign test at 5 %; it takes three devices at least."""
 
@@ -161,33 +163,50 @@ class ReleaseLog:
     def is_worse(self, score: Score | None, tolerance: float, *, since: int = 0) -> bool:
         """Return whether a confirmed score is worse than that of the best release by more than ``tolerance``.
 
-        Scores on held-out examples count from version ``since`` on, so that an inflated score expires. Those of a
-        model that an operator has replaced do not count.
+        See `baseline` for the releases that count.
         """
         if score is None or not score.confirmed:
             return False
-        good = (ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
-        valid = (each for each in self.records if each.stage in good and not each.outdated)
-        known = [
-            each.score
-            for each in valid
-            if each.metric == _name(score) and each.release.version >= max(self.restarted, since * score.held_out)
-        ]
-        if not known:
-            return False
-        best = min(known) if score.metric.lower_is_better else max(known)
-        return worse_by(best, score.value, score.metric) > tolerance
+        best = self.baseline(score, since=since)
+        return best is not None and worse_by(best.score, score.value, score.metric) > tolerance
+
+    def baseline(self, score: Score, *, since: int = 0) -> ReleaseRecord | None:
+        """Return the best release that a score can be compared with, or None.
+
+        Scores on held-out examples count from version ``since`` on, so that an inflated score expires. Those of a
+        model that an operator has replaced do not count. A release that an operator or the devices chose overrules
+        the scores before it.
+        """
+        known: list[ReleaseRecord] = []
+        for each in self.records:
+            good = each.stage in (ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
+            if good and not each.outdated and each.metric == _name(score):
+                known = [each] if each.reason else [*known, each]
+        valid = (each for each in known if each.release.version >= max(self.restarted, since * score.held_out))
+        return min(valid, key=lambda each: each.score if score.metric.lower_is_better else -each.score, default=None)
 
     def rescored(self, metric: Metric, metrics_of: Callable[[int], Mapping[str, float]]) -> ReleaseLog:
         """Return the releases with their scores in this metric, where ``metrics_of`` their version has one."""
 
         def rescore(record: ReleaseRecord) -> ReleaseRecord:
-            if record.outdated or record.metric in ("", metric, metric.of_holdout):
+            # An operator may promote a round's version before the devices have measured it.
+            unscored = not record.metric and record.release.version <= self.restarted
+            if record.outdated or unscored or record.metric in (metric, metric.of_holdout):
                 return record
             score = Score.of(metrics_of(record.release.version), metric)
             return replace(record, score=score.value, metric=_name(score)) if score and score.confirmed else record
 
         return replace(self, records=tuple(map(rescore, self.records)))
+
+    def revalidated(self, scores: Mapping[int, Score | None]) -> ReleaseLog:
+        """Replace all baseline scores with these scores on a new validation set, by version."""
+        records = (
+            replace(each, score=score.value, metric=_name(score), outdated=False)
+            if (score := scores.get(each.release.version))
+            else replace(each, outdated=True)
+            for each in self.records
+        )
+        return replace(self, records=tuple(records))
 
     def forget_held_out_scores(self) -> ReleaseLog:
         """Discard the baseline scores on the devices' held-out examples."""
@@ -423,6 +442,34 @@ def candidate(
     if not log.continues_release(chosen):
         return chosen if log.is_as_good(score, config.tolerance) else None
     return None if log.is_worse(score, config.tolerance, since=since) else chosen
+
+
+def blocked(log: ReleaseLog, config: ReleaseConfig, scores: Sequence[tuple[int, Score]], promote: str) -> str:
+    """Return a warning if the latest versions all score too badly for a release; else an empty string.
+
+    Args:
+        log: The releases so far.
+        config: The ``[release]`` table.
+        scores: Recent versions and their scores, latest first.
+        promote: The command that releases the first of them.
+    """
+    if len(scores) < _BLOCKED or not log.is_due(scores[_BLOCKED - 1][0], 1):
+        return ""
+    version, score = scores[0]
+    since = version - 2 * _long_time(config)
+    best = log.baseline(score, since=since)
+    if best is None or not all(log.is_worse(each, config.tolerance, since=since) for _, each in scores[:_BLOCKED]):
+        return ""
+    cause = (
+        "New data, such as a new class, also lowers a held-out score"
+        if score.held_out
+        else "If the validation set lacks new data, such as a new class, add it and restart the coordinator"
+    )
+    return (
+        f"releases are blocked: version {version} has {_name(score)} {score.value:.4g}, but release "
+        f"{best.release.version} had {best.score:.4g}. {cause}. To release it anyway, run `{promote}`, or raise "
+        "release.tolerance"
+    )
 
 
 def overdue(log: ReleaseLog, config: ReleaseConfig, latest: int) -> str:

@@ -58,7 +58,7 @@ class ModelRegistry:
             self.context.store.after_commit(self.ownership.renew)
             self.versions.add(record)
             if released is not None:
-                self._store_releases(released)
+                self.store_releases(released)
             self.store_manifest(record.created)
 
     def add_published(self, record: VersionRecord) -> None:
@@ -83,7 +83,7 @@ class ModelRegistry:
             return
         with self.context.outbox.transaction():
             named = self.releases.named
-            self._store_releases(changed)
+            self.store_releases(changed)
             if changed.named != named:
                 self.store_manifest(self.context.clock())
                 self.publisher.model()
@@ -92,7 +92,7 @@ class ModelRegistry:
         """Store a changed release history together with a version that was just added and is not published yet."""
         if changed == self.releases:
             return
-        self._store_releases(changed)
+        self.store_releases(changed)
         latest = self.versions.recent[0]
         for release in changed.named:
             if release.version == latest.version:
@@ -115,7 +115,8 @@ class ModelRegistry:
         # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
         return tuple(each for each in self.releases.named if self.context.verifier.policy.allows_card(each.card.digest))
 
-    def _store_releases(self, changed: ReleaseLog) -> None:
+    def store_releases(self, changed: ReleaseLog) -> None:
+        """Store a release history in the surrounding transaction, without a new manifest."""
         self.releases = changed
         self.context.store.put_document(RELEASES, codec.encode(changed))
 

@@ -4,6 +4,8 @@ With a validation set a version is judged before it is published, and a diverged
 measure the version that a round starts from on their held-out examples: divergence shows one round later, and that
 round makes no version either. In both cases rounds pause, and the last good version is published again unless it is the
 latest one. Numbers from too few masked sums (`votes`) only cause a warning.
+
+New data can look like divergence. If the restored version scores as badly after the pause, that is the new baseline.
 """
 
 from __future__ import annotations
@@ -166,6 +168,11 @@ class DivergenceGuard:
             )
             verdict = judge(Standing(), quality)
         before = quality.version == base.version
+        if verdict.divergence and before and self._has_new_data(state, quality, used):
+            _log.warning(
+                "round %d: %s. The model was good before, so the data has changed.", number, verdict.divergence
+            )
+            verdict = judge(Standing(), quality)
         if not verdict.divergence:
             good = state.latest if before else used
             return Judgment(state=GuardState(standing=verdict.standing, good=good, latest=used))
@@ -193,6 +200,16 @@ class DivergenceGuard:
 
     def _load(self) -> GuardState:
         return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
+
+    def _has_new_data(self, state: GuardState, quality: Quality, used: Settings) -> bool:
+        """Return whether the devices measured weights that are known to be good, so that only the data can differ."""
+        # A training loss also depends on the settings.
+        other_settings = quality.on is MeasuredOn.TRAINING and (not state.good or changed(state.good, used))
+        if other_settings or not math.isfinite(quality.loss or 0.0):
+            return False
+        standing = state.standing
+        good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.level)
+        return state.stops > 0 and any(each and each.sha256 == self._versions.recent[0].sha256 for each in good)
 
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
         if self._versions.evaluator is not None:
