@@ -69,7 +69,7 @@ epochs = 1
 # beta1 = 0.5
 
 # [clips]
-# bits = 8                     # bits per coordinate of an update; default: 4 to 6, by the model's size
+# bits = 8                     # bits per coordinate of an update; default: as many as the last step needed
 # [patch]
 # bits = 16                    # bits per weight in a model patch; default: chosen for each tensor
 # [monitoring]

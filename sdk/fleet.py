@@ -279,5 +279,6 @@ def history_row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready:
         "bytes_up": entry.update_bytes_total,
         "bytes_down": entry.patch_bytes * ready,
         "fleet_seconds": entry.seconds,
+        "limits": entry.limits,
     }
     return make_row(to_table(entry) | known)

@@ -24,6 +24,7 @@ from fleetfed.sdk.comparison.scoring import Evaluate
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
+from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.data import inputs
 from fleetfed.shared.data.config import DataConfig
@@ -54,6 +55,7 @@ COLUMNS: Final = (
     "contributors",
     "participants",
     "missing",
+    "limits",
     "bytes_up",
     "bytes_down",
     "epsilon",
@@ -125,6 +127,11 @@ class Run:
     def sha256(self) -> str:
         """The SHA-256 of the model file, in hex."""
         return hashlib.sha256(self.model).hexdigest()
+
+    @property
+    def warnings(self) -> list[str]:
+        """What has limited the updates of the last rounds, each with the setting that lifts it."""
+        return limit_warnings([row["limits"] or () for row in self.history if row["version"]])
 
     @property
     def best(self) -> Run:

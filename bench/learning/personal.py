@@ -27,7 +27,7 @@ DEVICES: Final = 30
 EXAMPLES: Final = 120
 TEST: Final = 300
 EPOCHS: Final = 2
-ALONE: Final[dict[str, Any]] = {"mode": "plain", "clips": {"first_bits": 16}, "patch": {"bits": 16}}
+ALONE: Final[dict[str, Any]] = {"mode": "plain", "patch": {"bits": 16}}
 """The baseline is a fleet of one device that trains all epochs in one round, with negligible quantization."""
 TRAINING: Final[dict[str, Any]] = {
     "optimizer": "adam",

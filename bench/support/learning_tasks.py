@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 import numpy as np
 from numpy.random import Generator
 
-from bench.support.fedavg import Array, Examples, Fit, Weights, activations, network
+from bench.support.fedavg import Array, Examples, Fit, Weights, activations, batch_norm, network
 
 
 @dataclass(frozen=True)
 class Task:
-    """A first model, its local training, the devices' examples, and those that score the result."""
+    """A first model, its local training, the devices' examples, and those that score the result.
+
+    Attributes:
+        rounds: The number of rounds, unless the control's score exceeds ``goal`` earlier.
+        is_present: Whether a device, by its index, takes part in a round.
+        absent: The number of further devices, which never answer. They widen the lanes.
+    """
 
     first: Weights
     fit: Fit
     devices: list[Examples]
     test: Examples
     rounds: int
+    goal: float = np.inf
+    is_present: Callable[[int, int], bool] = lambda index, number: True
+    absent: int = 0
 
     @property
     def classifies(self) -> bool:
@@ -52,12 +61,32 @@ def unequal(rng: Generator) -> Task:
     return Task(network(rng, 24, 32, 10), Fit(0.003), devices, draw(rng.integers(0, 10, 5000)), 15)
 
 
-def rare_class(rng: Generator, devices: int, rounds: int) -> Task:
+def rare_class(rng: Generator, devices: int) -> Task:
     """A deployed model knows three states, and one device records a fourth. The score is its recall."""
     draw, fit = partial(_clusters, rng, rng.normal(size=(4, 24)), spread=0.7), Fit(0.05)
     first = fit(network(rng, 24, 16, 4), draw(rng.integers(0, 3, 1000)))
     examples = [draw(rng.integers(0, 3 if index else 4, 96)) for index in range(devices)]
-    return Task(first, fit, examples, draw(np.full(2000, 3)), rounds)
+    return Task(first, fit, examples, draw(np.full(2000, 3)), rounds=2000, goal=50)
+
+
+def late_class(rng: Generator) -> Task:
+    """The fleet converges for 30 rounds. Then the device with the fourth state takes part in every third round."""
+    return replace(rare_class(rng, 10), is_present=lambda index, number: index > 0 or (number > 30 and not number % 3))
+
+
+def normalized(rng: Generator) -> Task:
+    """Batch normalization of readings in the hundreds. Each device has half of the classes."""
+    draw = partial(_clusters, rng, rng.normal(100, 20, size=(10, 24)), spread=40.0)
+    devices = [draw((index + rng.integers(0, 5, 160)) % 10) for index in range(10)]
+    return Task(network(rng, 24, 32, 10) | batch_norm(32), Fit(0.01), devices, draw(rng.integers(0, 10, 5000)), 20)
+
+
+def wide_lanes(rng: Generator) -> Task:
+    """A sketched classifier in a fleet of 10,000 devices, of which ten answer."""
+    draw = partial(_clusters, rng, rng.normal(0, 0.25, size=(10, 200)), spread=1.0)
+    devices = [draw((index + rng.integers(0, 5, 192)) % 10) for index in range(10)]
+    test = draw(rng.integers(0, 10, 5000))
+    return Task(network(rng, 200, 400, 10), Fit(0.01, batch=32), devices, test, 20, absent=9990)
 
 
 def drift(rng: Generator) -> Task:
@@ -126,13 +155,16 @@ def fine_tuning(rng: Generator) -> Task:
 TASKS: Final[dict[str, Callable[[Generator], Task]]] = {
     "non_iid": non_iid,
     "unequal": unequal,
-    "rare_10": partial(rare_class, devices=10, rounds=20),
-    "rare_20": partial(rare_class, devices=20, rounds=30),
-    "rare_60": partial(rare_class, devices=60, rounds=80),
-    "rare_200": partial(rare_class, devices=200, rounds=250),
+    "rare_10": partial(rare_class, devices=10),
+    "rare_20": partial(rare_class, devices=20),
+    "rare_60": partial(rare_class, devices=60),
+    "rare_200": partial(rare_class, devices=200),
+    "rare_late": late_class,
     "drift": drift,
     "regression": regression,
     "sketched": partial(regression, inputs=200, outputs=1024, rounds=12),
+    "wide_lanes": wide_lanes,
+    "batch_norm": normalized,
     "unscaled": unscaled,
     "autoencoder": autoencoder,
     "embedding": embedding,

@@ -95,7 +95,7 @@ class Measurement:
             validation=None,
             data={self.device: {}},
             rounds={"mode": "plain", "rounds": 1},
-            tables={"autostart": False, "clips": {"first_bits": 16}},
+            tables={"autostart": False},
             gateway=gateway,
             device={"trainer": "bench.support.noop_device:factory", "broker": own},
         )

@@ -40,7 +40,6 @@ from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
 from fleetfed.cloud_coordinator.coordinator.settings.aggregation import PlainConfig, SecureConfig
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
-from fleetfed.cloud_coordinator.coordinator.training.clips import default_bits
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import ModelCard
@@ -146,8 +145,8 @@ def write_data(path: Path, source: Path | None, examples: int) -> str:
 
 def default_encoding(card: ModelCard, number: int, *, secure: bool) -> dict[str, Any]:
     """Return the quantization and sketch that a coordinator with ten devices chooses for round ``number``."""
-    bits = ClipConfig().first_bits if number == 1 else default_bits(card.parameters, sketched=secure)
-    clips = ClipState(bits=bits, clips=(0.05,) * len(card.tensors), multipliers=(1.0,) * len(card.tensors))
+    bits = ClipConfig().first_bits if number == 1 else 8
+    clips = ClipState(bits=bits, clips=(0.05,) * len(card.tensors))
     plan = make_plan(
         RoundConfig(aggregation=SecureConfig() if secure else PlainConfig()),
         training_purpose(

@@ -25,8 +25,6 @@ MOST_SCALE: Final = 1.5
 """The part of that compensation which scales the delta."""
 _COMPARED_FILL: Final = 0.8 * HARMLESS_FILL
 """The largest rms of an update, relative to the clip, in rounds that detect outliers. It allows for rounding noise."""
-_MASKED_FILL: Final = 0.5
-"""The same limit in rounds that only add masked updates. A larger update would lose much of its norm to clipping."""
 
 
 def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> Trained:
@@ -54,10 +52,8 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
         levels = sum(square / plan.train.quantization.clips[index] ** 2 for index, square in squares.items())
         size = sum(card.tensors[index].size for index in parts)
         fill = scale * weight / plan.train.quantization.weight_cap * math.sqrt(levels / size)
-        # A lower weight biases the model against this device's data, so the strict limit applies only where needed.
-        limit = _COMPARED_FILL if plan.train.quantization.compared else _MASKED_FILL
-        if fill > limit:
-            wanted = weight / min(fill / limit, extra)
+        if fill > _COMPARED_FILL:
+            wanted = weight / min(fill / _COMPARED_FILL, extra)
             weight = max(math.floor(wanted), 1)
             scale *= min(wanted, 1.0)
     if scale != 1:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.worker import TaskResult
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.robust import FEWEST
@@ -16,7 +15,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.mechanism import add_gateway_noise
 from fleetfed.shared.secure.kdf import KEY_SIZE
 from fleetfed.shared.secure.masking import body_size
-from fleetfed.shared.wire.messages import Plan, Robust
+from fleetfed.shared.wire.messages import Robust
 
 
 def check_sites(config: RoundConfig, sites: int) -> None:
@@ -28,19 +27,6 @@ def check_sites(config: RoundConfig, sites: int) -> None:
             f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
             "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"
         )
-
-
-def sum_site(site: TaskResult, config: RoundConfig, plan: Plan, ring: Ring, *, checked: bool) -> None:
-    """Add up a site's updates in place, as its gateway does under a robust rule.
-
-    The contributors of a replayed round are ``checked``: they have passed the norm check already.
-    """
-    if not config.aggregation.gateways_read_updates:
-        robust.add_up(site, Robust.NONE, ring)
-        return
-    if not checked:
-        robust.leave_out_outliers(site, plan, ring)
-    robust.add_up(site, plan.robust, ring)
 
 
 def bytes_up(results: Sequence[TaskResult], config: RoundConfig, ring: Ring) -> int:

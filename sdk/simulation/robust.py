@@ -1,4 +1,4 @@
-"""Simulate the gateways of a round with a robust rule, which needs one sum per site."""
+"""Simulate the gateways' norm check and robust rules, which need the updates of each site."""
 
 from __future__ import annotations
 
@@ -28,15 +28,18 @@ def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[T
     return list(sites.values())
 
 
-def leave_out_outliers(site: TaskResult, plan: Plan, ring: Ring) -> None:
-    """Remove the updates that fail a plain gateway's norm check."""
-    gateway = PlainSum(PlainRules(plan, ring))
-    lengths = {
-        name: found for name, body in site.bodies.items() if (found := gateway.length(decode_values(body, ring)))
-    }
-    for name in gateway.rules.compare(lengths).outliers:
-        del site.bodies[name], site.seconds[name]
-        site.declined[name] = str(RejectReason.OUTLIER)
+def leave_out_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], plan: Plan, ring: Ring) -> None:
+    """Remove the updates that fail the norm check of their site's plain gateway from the results."""
+    gateway, outliers = PlainSum(PlainRules(plan, ring)), set[str]()
+    for site in by_site(results, site_of):
+        lengths = {name: gateway.length(decode_values(body, ring)) for name, body in site.bodies.items()}
+        outliers.update(gateway.rules.compare({name: each for name, each in lengths.items() if each}).outliers)
+    for each in (each for each in results if not outliers.isdisjoint(each.bodies)):
+        for name in outliers.intersection(each.bodies):
+            del each.bodies[name], each.seconds[name]
+            each.variates.pop(name, None)
+            each.declined[name] = str(RejectReason.OUTLIER)
+        add_up(each, Robust.NONE, ring)
 
 
 def add_up(site: TaskResult, rule: Robust, ring: Ring) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
+from fleetfed.cloud_coordinator.coordinator.training.limits import update_limits
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
@@ -21,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
-from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums, sum_site
+from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
@@ -29,6 +30,7 @@ from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import tally
+from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
 from fleetfed.shared.wire.selection import is_selected
@@ -70,10 +72,14 @@ class SimulatedRounds:
         results = self._train(signed, chosen, by_site=gateways_add_noise(ring))
         self._warn(results)
         reports = {name: words for each in results for name, words in each.reports.items()}
+        site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
+        # The contributors of a replayed round have passed the norm check already.
+        if self._checks_norms and only is None:
+            robust.leave_out_outliers(results, site_of, signed.plan, ring)
         if signed.plan.robust is not Robust.NONE:
-            results = robust.by_site(results, {device.id: device.labels.get(SITE, "") for device in chosen})
+            results = robust.by_site(results, site_of)
             for site in results:
-                sum_site(site, config, signed.plan, ring, checked=only is not None)
+                robust.add_up(site, signed.plan.robust if self._checks_norms else Robust.NONE, ring)
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
@@ -97,7 +103,11 @@ class SimulatedRounds:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
             row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)
             row["bytes_up"] += 4 * signed.plan.train.dimension * len(seconds)
-        return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
+        return make_row({"participants": (), "limits": (), **row, "seconds": time.perf_counter() - began})
+
+    @property
+    def _checks_norms(self) -> bool:
+        return self.config.aggregation.gateways_read_updates and self.combine is None
 
     def finish(self) -> Run:
         """Return the run, with its last version's metrics per class on the validation set, which rounds may skip."""
@@ -150,7 +160,7 @@ class SimulatedRounds:
             module=run.module,
             seed=self.seed,
             trainer=self.trainer,
-            single=self.combine is not None or signed.plan.robust is not Robust.NONE,
+            single=self._checks_norms or self.combine is not None or signed.plan.robust is not Robust.NONE,
         )
         places: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
         for device in chosen:
@@ -199,7 +209,11 @@ class SimulatedRounds:
         self.server.run = run = replace(run, metrics=metrics.report(version, step.meta, sites, validation))
         if new := {name: variate for each in results for name, variate in each.variates.items()}:
             self.server.run = replace(run, variates=run.variates.updated(new, devices=len(self.devices)))
+        limits = [*step.limits, *update_limits(signed.plan.train, step.meta, config)]
+        if any(RejectReason.OUTLIER in each.declined.values() for each in results):
+            limits.append(Limit.OUTLIERS)
         return {
+            "limits": tuple(each.value for each in limits),
             "outcome": Outcome.COMMITTED.value,
             "version": version + 1,
             "contributors": step.meta.count,

@@ -230,7 +230,11 @@ def simulate(
         )
         plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
         stack.enter_context(reported)
+        warned = set(start.warnings)
         for row in _rows(simulated, plans, first=len(start.history)):
+            for warning in sorted(set(simulated.server.run.warnings) - warned):
+                warned.add(warning)
+                warnings.warn(f"round {row['round']}: {warning}", stacklevel=2)
             if progress:
                 print(progress_line(row), flush=True)
             reported.on_round_end(row)

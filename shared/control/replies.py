@@ -88,6 +88,7 @@ class RoundRow(Reply):
         expected, committed, contributors: The devices that were invited, that a commit named, and that counted.
         reason, remedy: Why the round was aborted, and what an operator can do.
         declined, rejected, excluded, failed_reveals: Counts by reason.
+        limits: What made the round differ from FedAvg (`Limit`).
         purpose: The kind of the round's purpose, such as ``train``, ``evaluate`` or ``statistics``.
         evaluates: The version that an evaluation round measured.
         metrics: All other measurements. A custom evaluator chooses the names of its own.
@@ -113,6 +114,7 @@ class RoundRow(Reply):
     rejected: dict[str, int] = field(default_factory=dict)
     excluded: dict[str, int] = field(default_factory=dict)
     failed_reveals: dict[str, int] = field(default_factory=dict)
+    limits: tuple[str, ...] = ()
     purpose: str = "train"
     evaluates: int | None = None
     holdout_examples: int | None = None

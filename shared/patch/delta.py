@@ -44,15 +44,14 @@ from fleetfed.shared.patch import file_patch, rice
 from fleetfed.shared.patch.rounding import round_balanced
 from fleetfed.shared.wire.compression import compress, decompress_within
 
-DEFAULT_CLIP: Final = 14.0
-"""Largest expressible difference in units of the step's rms."""
-
+_FIXED_CLIP: Final = 14.0
+"""The largest difference in a patch with a fixed bit width below 16, in units of the step's rms."""
 _LEAST_VARIANCE: Final = 0.001
 _LEAST_BUDGET: Final = 40_000
-_BITS_PER_WEIGHT: Final = 1.5
-_COARSENESS: Final = tuple(2 ** (step / 8) for step in range(33))
+_BITS_PER_WEIGHT: Final = 3.0
+_COARSENESS: Final = tuple(2 ** (step / 8) for step in range(57))
 """The factors by which all levels may grow to meet the budget."""
-_LEVEL: Final = 2.1
+_LEVEL: Final = 0.25
 """The finest level of the largest layer, in units of its step's rms."""
 _LARGE_LAYER: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
@@ -94,25 +93,26 @@ class _Change:
         rms: the size of the step, which sets the levels.
         level: the finest level, in units of ``rms``.
         kind: how the tensor changes.
+        dither: for a sketch, uniform numbers in [0, 1) that make the rounding error independent of the step.
     """
 
     wanted: Vector
     rms: float
     level: float
     kind: TensorKind
+    dither: Vector | None
 
-    def quantize(self, coarseness: float, *, bits: int, clip: float) -> tuple[np.float32, Values]:
-        """Return the scale and the integers; `make_patch` describes ``bits`` and ``clip``."""
+    def quantize(self, coarseness: float, *, bits: int) -> tuple[np.float32, Values]:
+        """Return the scale and the integers; `make_patch` describes ``bits``."""
         rounded: Callable[[Vector], Vector] = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
-        if self.kind is not TensorKind.TRAINED:
-            most = levels(MAX_BITS)
-            scale = np.float32(float(np.abs(self.wanted).max()) / most)
-        elif bits:
+        most = levels(MAX_BITS)
+        scale = np.float32(float(np.abs(self.wanted).max()) / most)
+        if self.kind is TensorKind.TRAINED and 0 < bits < MAX_BITS:
             most = levels(bits)
-            scale = np.float32(clip * self.rms / most)
-        else:
-            most = min(math.ceil(clip / (coarseness * self.level)), levels(MAX_BITS))
-            scale, rounded = np.float32(coarseness * self.level * self.rms), round_balanced
+            scale = np.float32(_FIXED_CLIP * self.rms / most)
+        elif self.kind is TensorKind.TRAINED and not bits:
+            scale, dither = max(scale, np.float32(coarseness * self.level * self.rms)), self.dither
+            rounded = round_balanced if dither is None else lambda values: np.floor(values + dither)
         # A subnormal scale would lose its precision on processors that flush subnormals to zero.
         if not scale >= np.finfo(np.float32).tiny:
             return np.float32(0), np.zeros(self.wanted.size, dtype=np.int16)
@@ -128,14 +128,13 @@ def make_patch(
     bits: int = 0,
     budget: int = 0,
     sketches: Sequence[CountSketch] = (),
-    clip: float = DEFAULT_CLIP,
     kinds: Sequence[TensorKind] = (),
     frozen: bool = False,
 ) -> PatchResult:
     """Return the patch that moves the base by about ``step``, and the file that it makes.
 
-    One level is a multiple of the step's rms, which one outlier does not set. What lies beyond the clip goes with the
-    residual into the next patch. Without ``bits``, three rules keep the rounding from harming the model:
+    One level is a multiple of the step's rms, which one outlier does not set. It is as fine as the budget allows, down
+    to a quarter. Without ``bits``, three rules keep the rounding from harming the model:
 
     - A tensor whose step is the lift of a sketch is sent as that sketch, so it is not compressed a second time.
     - Small layers get finer levels, because they cost few bytes and affect the output most.
@@ -152,14 +151,13 @@ def make_patch(
         residual: the residual of the previous patch, or None to start without one.
         bits: 2..8 or 16 to round every weight to the nearest of that many levels, regardless of ``budget``.
         budget: the maximum size of the patch in bytes, unless even the coarsest levels exceed it. 0 allows 40,000 bytes
-            or 1.5 bits per weight, whichever is more.
+            or 3 bits per weight, whichever is more.
         sketches: the round's sketch of each tensor, if it had any. Their seed is the SHA-256 of ``base``.
-        clip: largest expressible difference in units of the tensor's rms.
         kinds: how each tensor changes; empty where all are trained.
         frozen: whether moving statistics stay as they are, regardless of ``step`` and ``residual``.
 
     Raises:
-        ValueError: wrong shape, bits or clip, or a step that is not finite.
+        ValueError: wrong shape or bits, or a step that is not finite.
     """
     if not (bits in (0, 16) or 2 <= bits <= 8):
         raise ValueError(f"a patch must use either 2 to 8 bits or 16 bits per weight, not {bits}")
@@ -169,8 +167,6 @@ def make_patch(
         raise ValueError(
             f"the step (shape {step.shape}) or its residual does not match the number of weights ({dimension})"
         )
-    if not clip > 0:
-        raise ValueError(f"`clip` must be positive, not {clip}")
     if residual is None:
         residual = np.zeros(dimension, dtype=np.float32)
     wanted = step.astype(np.float64) + residual
@@ -181,20 +177,24 @@ def make_patch(
         kind, part = kinds[i] if kinds else TensorKind.TRAINED, wanted[span].reshape(slot.shape)
         # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
         # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
-        rms, finest = max(_rms(step[span]), _rms(residual[span]) / 4), _finest_level(layers[i], layers)
+        dither = None
+        size, finest = max(rms(step[span]), rms(residual[span]) / 4), _finest_level(layers[i], layers)
         if kind is TensorKind.TRAINED:
             if sketches and sketches[i].slots < slot.size and (sketch := sketches[i].unlift(step[span])) is not None:
-                part, rms, finest = sketch.astype(np.float64), _rms(sketch), _SKETCH_LEVEL
+                part, size, finest = sketch.astype(np.float64), rms(sketch), _SKETCH_LEVEL
+                # A sketch cannot carry the last error, because the last sketch had another seed.
+                wanted[span] = step[span]
+                dither = np.random.default_rng([i, *sketches[i].seed]).random(part.size)
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
             lowest = (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64)
             np.maximum(part, lowest.reshape(slot.shape), out=part)
-        changes.append(_Change(wanted=part, rms=rms, level=finest, kind=kind))
+        changes.append(_Change(wanted=part, rms=size, level=finest, kind=kind, dither=dither))
 
     @cache
     def encode(coarseness: float) -> bytes:
-        return _encode([change.quantize(coarseness, bits=bits, clip=clip) for change in changes])
+        return _encode([change.quantize(coarseness, bits=bits) for change in changes])
 
     room = (budget or max(_LEAST_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
     chosen = 0
@@ -202,11 +202,8 @@ def make_patch(
         chosen = bisect.bisect_left(_COARSENESS[:-1], True, key=lambda each: len(encode(each)) <= room)
     body, seed = encode(_COARSENESS[chosen]), hashlib.sha256(base).digest()
     new = _patched(base, table, memoryview(body), seed)
-    for slot, span, change in zip(table.tensors, table.splits(), changes, strict=True):
+    for slot, span in zip(table.tensors, table.splits(), strict=True):
         wanted[span] -= _weights(new, slot) - _weights(base, slot).astype(np.float64)
-        if change.wanted.size < slot.size:
-            # The next round's sketch has another seed, so it cannot carry this error.
-            wanted[span] = 0
     target = hashlib.sha256(new).digest()
     head = _HEADER.pack(_MAGIC, len(changes), seed, target)
     return PatchResult(patch=head + body, file=bytes(new), residual=wanted.astype(np.float32), target_sha256=target)
@@ -298,6 +295,7 @@ def _weights(file: bytes | bytearray, slot: TensorSlot) -> Weights:
     return np.frombuffer(file, dtype="<f4", count=slot.size, offset=slot.offset)
 
 
-def _rms(part: NDArray[np.floating[Any]]) -> float:
+def rms(part: NDArray[np.floating[Any]]) -> float:
+    """Return the root mean square, with the same bits on every platform."""
     # This is not `dot`, whose order of additions depends on the library and the number of threads.
     return float(np.sqrt(np.square(part, dtype=np.float64).sum() / part.size))

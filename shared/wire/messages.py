@@ -303,8 +303,6 @@ class Quantization:
             an odd but honest sensor has odd ones.
         usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
             weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
-        compared: whether the round compares updates or sites' sums to detect outliers. If it does not, a device with
-            much data keeps more of its weight.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -315,7 +313,6 @@ class Quantization:
         tuple[Annotated[int, Range(0, limits.MAX_TENSORS - 1)], ...], Length(0, limits.MAX_TENSORS)
     ] = ()
     usual_work: Annotated[float, Range(0.0, 1e30)] = 0.0
-    compared: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

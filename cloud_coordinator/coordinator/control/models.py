@@ -26,7 +26,6 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.metrics import stored_report
-from fleetfed.cloud_coordinator.coordinator.training.step import scaled_down
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, read_model
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
@@ -66,9 +65,8 @@ class ModelCommands:
 
     def warnings(self) -> list[str]:
         """Return warnings about the configured model file and about the latest version."""
-        scale = self.versions.recent[0].metrics.get("step_scale") if self.versions.recent else None
         lost = self._lost_names.get(self.versions.latest_number, "")
-        return [each for each in (self._unused_file(), scaled_down(scale) if scale else "", lost) if each]
+        return [each for each in (self._unused_file(), lost) if each]
 
     def metrics(self, command: commands.ShowMetrics) -> MetricReport:
         """Return the metrics of the last round."""

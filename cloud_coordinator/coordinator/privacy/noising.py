@@ -6,12 +6,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.step import SumReader, UsableSum
 from fleetfed.shared.aggregate.accumulator import PartialSum, check_partial
-from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.privacy import mechanism
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
@@ -43,10 +39,6 @@ class PrivateSums(SumReader):
         values = usable.values[-plan.counts.size :].astype(np.float64)
         counts = Counts(plan.counts, values, total.count, mechanism.total_sigma(plan.privacy, total.count))
         return replace(usable, meta=replace(usable.meta, counts=counts))
-
-    def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
-        """Return the clips unchanged, because devices report nothing from which they could adapt."""
-        return clips
 
 
 def add_coordinator_noise(total: PartialSum, privacy: Privacy, key: bytes) -> UsableSum:

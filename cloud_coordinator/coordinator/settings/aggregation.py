@@ -51,8 +51,9 @@ class SecureConfig(_Aggregation):
             applies to releases, the target, divergence and drift, because one device can falsify its whole sum. There
             is one sum per direct gateway. With fewer sums, the coordinator only warns. 1 trusts every device.
         update_bytes: The maximum size of an update's body and the target size of a patch, in bytes.
-            Devices send a count sketch of an update that would be larger. Defaults to 40,000 bytes or half a bit per
-            parameter, whichever is more. 0 sends every value.
+            Devices send a count sketch of an update that would be larger. By default, a sketch starts at 40,000 bytes
+            or half a bit per parameter, whichever is more, and grows if its noise costs progress. A number is a hard
+            limit, under which the step is damped instead. 0 sends every value.
     """
 
     mode: Literal[Mode.SECURE] = Mode.SECURE
@@ -78,6 +79,11 @@ class SecureConfig(_Aggregation):
         """The number of contributors that a site needs to have metrics of its own."""
         return self.minimum_cohort
 
+    @property
+    def sizes_sketch(self) -> bool:
+        """Whether a sketch may outgrow `update_budget` when its noise costs progress."""
+        return self.update_bytes is None
+
     def update_budget(self, parameters: int) -> int:
         """Return the maximum size in bytes of a sketched update of a model, or 0 if updates are not sketched."""
         return default_budget(parameters) if self.update_bytes is None else self.update_bytes
@@ -94,6 +100,7 @@ class PlainConfig(_Aggregation):
     minimum_cohort: ClassVar[int] = 1
     minimum_owners: ClassVar[int] = 1
     minimum_sums: ClassVar[int] = 1
+    sizes_sketch: ClassVar[bool] = False
     site_metrics_minimum: ClassVar[int] = MINIMUM_COHORT
 
     def update_budget(self, parameters: int) -> int:

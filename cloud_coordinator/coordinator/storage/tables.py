@@ -49,24 +49,39 @@ LOST: Final = "lost"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ClipState:
-    """The next plan's clips and bit width, which all devices share, and the state needed to adapt them.
+class Undone:
+    """The fraction of a random change to the weights that devices undo in one round (`training.sketch`).
 
-    A common scale makes sums exact, but the clip must fit. If it is too small, updates are truncated. If it is too
-    large, a low-bit grid rounds everything to zero. So the clips follow the last round's updates.
+    Attributes:
+        estimate, precision: The weighted mean of the recent measurements, and the inverse of its variance.
+        assumed: The fraction for which sketches are sized. It is 0 until their noise has cost progress.
+    """
+
+    estimate: float = 0.0
+    precision: Annotated[float, Range(0.0, 1e30)] = 0.0
+    assumed: Annotated[float, Range(0.0, 1.0)] = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClipState:
+    """How the next plan compresses updates, and the state needed to adapt that.
 
     Attributes:
         bits: The bit width of the next plan.
         clips: The clip of each tensor, as float32.
-        multipliers: The multiplier of each tensor.
         work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
             device with much data is not an outlier there either.
+        measured: Whether these values come from a round. Otherwise they are guesses.
+        at_ceiling: Whether the devices' reports asked for a wider clip than the configuration allows.
+        undone: How much a sketch's noise matters.
     """
 
     bits: Annotated[int, Range(2, 16)]
     clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
-    multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     work: Annotated[float, Range(0.0, 1e30)] = 100.0
+    measured: bool = False
+    at_ceiling: bool = False
+    undone: Undone = field(default_factory=Undone)
 
 
 class Origin(StrEnum):

@@ -1,10 +1,15 @@
-"""Choose the quantization range (the clip) of each tensor for the next round. Pure."""
+"""Choose the quantization grid of the next round: each tensor's range (the clip), and the bit width. Pure.
+
+The two answer different questions (docs/adr/0005). The clip must hold the largest honest update, which may come from
+one device in a fleet that has converged. So it follows the size of the weights. A level must resolve the fleet's step.
+So the bit width follows the last step. A clip that is too wide then costs bits, and not accuracy.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
-from statistics import median_low
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -12,137 +17,122 @@ from numpy.typing import NDArray
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.votes import follow
+from fleetfed.shared.aggregate.lanes import MAX_BITS, levels
 from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.patch.delta import Weights, rms
+from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
-_SMALL_MODEL: Final = 1 << 16
-_FLOOR: Final = 2.0**-40
-_CEILING: Final = 2.0**20
-_MOST_PER_ROUND: Final = 8.0
-_MOST_MULTIPLIER: Final = 8.0
-_GROW: Final = 1.5
-_UNCONFIRMED_MULTIPLIER: Final = 2.5
-"""Factor beyond which a multiplier grows only if most masked sums report clipping."""
-_OF_STATISTICS: Final = 8.0
-"""A clip in units of the rms: statistics are few, with shorter tails than a large tensor's deltas."""
+_LEAST_SCALE: Final = 0.02
+"""The smallest assumed rms of weights. A model that starts near zero does not stay there."""
+_FIRST_CLIP: Final = 0.2
+"""The smallest first clip. At 16 bits, it still resolves two batches of Adam at a learning rate of 0.0001."""
+_FIRST_OF_STATISTICS: Final = 4.0
+_TYPICAL: Final = 16.0
+"""The smallest clip, as a multiple of a typical update's rms."""
+_CLIPPED: Final = 0.002
+"""The fraction of one device's tensor that may be clipped before the clip doubles."""
+_DECAY: Final = 0.9
+_MOST_GROWTH: Final = 8.0
+"""The factor by which reports, which may be false, can raise a clip above ``reach``."""
 _MOST_OF_STATISTICS: Final = 64.0
-"""Largest factor by which such a clip may change in one round: only a few rounds learn statistics."""
+"""The largest change in one round of the clip of moving statistics. Only a few rounds learn them."""
+_LEVEL: Final = 0.4
+"""The coarsest level, relative to one device's part of the step. Rounding then adds 3 % of the step's energy."""
+_FEWEST_BITS: Final = 4
 
 
-def default_bits(parameters: int, *, sketched: bool) -> int:
-    """Return the default bit width of a model's updates.
-
-    On non-IID data the devices' deltas nearly cancel, so rounding noise can exceed their mean. Small models can afford
-    the bits that prevent this. A sketch multiplies the noise, so it gets one bit more than a whole update.
-    """
-    return 6 if parameters <= _SMALL_MODEL else 5 if sketched else 4
-
-
-def first_clips(
-    weights: NDArray[np.float32], sizes: Sequence[int], config: ClipConfig, statistics: Collection[int] = ()
-) -> ClipState:
-    """Return the first plan's clips, which depend on the model alone, because nothing is known of the devices yet.
-
-    The first round also has more bits, so that a clip that is far too large still resolves the deltas.
+def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipState:
+    """Return the first plan's grid, which depends on the model alone, because nothing is known of the devices yet.
 
     Args:
-        weights: The initial model, float32 of shape (sum of sizes,).
-        sizes: Coordinates of each tensor.
+        weights: The initial model, float32 of shape (parameters,).
+        card: Its card.
         config: The clip configuration.
-        statistics: Indices of the tensors that are moving statistics.
 
     Raises:
-        ValueError: The sizes do not fit the weights, or these are not finite.
+        ValueError: The weights do not fit the card, or are not finite.
     """
-    if weights.shape != (sum(sizes),) or not np.isfinite(weights).all():
-        raise ValueError(
-            f"the weights (shape {weights.shape}) must be finite and match the tensor sizes {tuple(sizes)}"
-        )
-    rms, at = [], 0
-    for size in sizes:
-        part = weights[at : at + size].astype(np.float64)
-        rms.append(math.sqrt(float(np.dot(part, part)) / size))
-        at += size
-    moving = sorted(value for i, value in enumerate(rms) if value > 0 and i not in statistics)
-    # Biases start at zero, which does not show how far they will move, so they get the median of the others.
-    usual = moving[len(moving) // 2] if moving else 0.1
-    # A new model's variances are 1, and its means are of the order of their square roots.
-    still = [1.0 if i in statistics else usual for i in range(len(rms))]
-    clips = tuple(_bound(config.first_share * (value or other)) for value, other in zip(rms, still, strict=True))
-    return ClipState(bits=config.first_bits, clips=clips, multipliers=(config.multiplier,) * len(clips))
+    if weights.shape != (card.parameters,) or not np.isfinite(weights).all():
+        raise ValueError(f"expected {card.parameters} finite weights, found shape {weights.shape} or NaN or infinity")
+    clips = np.maximum(_scales(weights, card), _FIRST_CLIP)
+    for i in card.statistics:
+        # A new model's variances are 1, and its means are of the order of their square roots.
+        clips[i] = _FIRST_OF_STATISTICS * max(clips[i], 1.0)
+    return ClipState(bits=config.first_bits, clips=_bounded(clips))
 
 
 def next_clips(
     state: ClipState,
     meta: MetaSum,
-    config: ClipConfig,
-    statistics: Collection[int] = (),
     *,
-    frozen: bool = False,
-    votes: Sequence[MetaSum] = (),
+    votes: Sequence[MetaSum],
+    mean: Vector,
+    weights: Weights,
+    train: TrainPurpose,
+    card: ModelCard,
+    config: ClipConfig,
 ) -> ClipState:
-    """Return the next plan's clips, adapted to the devices' aggregated statistics for each tensor.
+    """Return the next plan's grid.
 
-    - ``clip = multiplier * 2**mean(log2_rms)``: the geometric mean over the contributions of the weighted delta's rms,
-      which one device that moves far (or lies) shifts little;
-    - the multiplier of a tensor is steered by the fraction that was clipped there: above the target it grows, well
-      below it shrinks back, never below what the configuration asks for nor above eight times it, because a
-      heavy-tailed tensor needs a larger multiple of its rms than a smooth one;
-    - a clip moves by at most a factor of eight per round;
-    - in a secure round it stays near what most sums report (`follow`). While two sums disagree, updates have the
-      bits of the first round, which resolve the deltas even with a clip that is far too large.
-
-    Moving statistics of normalization layers can move arbitrarily far, but only in a model's first rounds. Their clips
-    adapt faster, and stay fixed while the statistics are frozen.
+    ``clip = max(reach * weights' rms, 16 * typical update's rms, clip * (2 if anyone was clipped else 0.9))``, and at
+    most eight times the first term. A robust rule exists to limit single devices, so it keeps only the second term.
 
     Args:
-        state: The clips of that round.
-        meta: The aggregate's meta words.
-        config: The clip configuration, which may have changed since the previous round.
-        statistics: Indices of the tensors that are moving statistics.
-        frozen: Whether these were frozen in that round.
-        votes: The meta words of each masked sum, or empty if every update was checked.
-
-    Raises:
-        ValueError: ``meta`` has another number of tensors.
+        state: The grid of the round.
+        meta: The devices' summed reports.
+        votes: The reports of each masked sum, or empty if every update was checked.
+        mean: The round's mean delta before its sketches are lifted, float64 of shape (coordinates,).
+        weights: The new model, float32 of shape (parameters,).
+        train: The purpose of the round.
+        card: The card of the model.
+        config: The clip configuration.
     """
-    if len(meta.clipped) != len(state.clips):
-        raise ValueError(f"expected clipping counts for {len(state.clips)} tensors, found {len(meta.clipped)}")
-    clips, multipliers, bits = [], [], config.bits
-    for i, (clip, multiplier, clipped, log2_rms) in enumerate(
-        zip(state.clips, state.multipliers, meta.clipped, meta.log2_rms, strict=True)
-    ):
-        before = math.log2(clip / (_OF_STATISTICS if i in statistics else multiplier))
-        log2_rms, disputed = follow(log2_rms, [each.log2_rms[i] for each in votes], before)
-        if i in statistics:
-            if not frozen:
-                wanted = _OF_STATISTICS * 2.0**log2_rms
-                clip = _bound(min(max(wanted, clip / _MOST_OF_STATISTICS), clip * _MOST_OF_STATISTICS))
-            clips.append(clip)
-            multipliers.append(multiplier)
-            continue
-        if disputed:
-            bits = max(config.bits, config.first_bits)
-        if votes and multiplier * _GROW > _UNCONFIRMED_MULTIPLIER * config.multiplier:
-            clipped = min(clipped, median_low(each.clipped[i] for each in votes))
-        wanted = multiplier * 2.0**log2_rms
-        # The clipped fraction reflects the multiplier only if the clip was close to the multiplier's target. After a
-        # first round, or while the deltas shrink fast, it reflects the clip instead.
-        if 0.5 <= clip / wanted <= 2:
-            if clipped > config.target:
-                multiplier *= _GROW
-            elif clipped < config.target / 4:
-                multiplier /= _GROW
-        multiplier = min(max(multiplier, config.multiplier), config.multiplier * _MOST_MULTIPLIER)
-        wanted = multiplier * 2.0**log2_rms
-        clips.append(_bound(min(max(wanted, clip / _MOST_PER_ROUND), clip * _MOST_PER_ROUND)))
-        multipliers.append(multiplier)
-    work = meta.work
-    if votes and state.work:
-        total = math.log2(work)
-        work *= 2.0 ** (follow(total, [math.log2(each.work) for each in votes], math.log2(state.work))[0] - total)
-    return ClipState(bits=bits, clips=tuple(clips), multipliers=tuple(multipliers), work=work)
+    # Devices scale their deltas by weight / weight_cap.
+    share = meta.weight / meta.count / train.quantization.weight_cap
+    before, reach = np.array(state.clips), config.reach * share * _scales(weights, card)
+    typical = np.exp2([follow(total, [each.log2_rms[i] for each in votes]) for i, total in enumerate(meta.log2_rms)])
+    # Rounding errors are independent, so their sum grows with the root of the number of devices.
+    sizes = np.array(train.sketch or [slot.size for slot in card.tensors])
+    resolved = share * math.sqrt(meta.count) * np.array([rms(each) for each in np.split(mean, np.cumsum(sizes)[:-1])])
+    wanted, ceiling = _TYPICAL * typical, _MOST_GROWTH * reach
+    if train.robust is Robust.NONE:
+        grown = before * np.where(np.array(meta.clipped) * meta.count > _CLIPPED, 2.0, _DECAY * state.measured)
+        floor = np.minimum(reach, resolved * levels(config.bits)) if config.bits else reach
+        wanted = np.maximum.reduce([wanted, floor, grown])
+    else:
+        # A median does not average rounding errors out.
+        resolved = np.minimum(resolved, typical)
+    clips, trained = np.minimum(wanted, ceiling), np.isin(range(len(sizes)), card.statistics, invert=True)
+    most = _MOST_OF_STATISTICS if train.training.live_statistics else 1.0
+    clips = np.where(trained, clips, np.clip(_TYPICAL * typical, before / most, before * most))
+    return replace(
+        state,
+        bits=config.bits or _bits(clips, _LEVEL * resolved, sizes * trained),
+        clips=_bounded(clips),
+        work=2.0 ** follow(math.log2(meta.work), [math.log2(each.work) for each in votes]),
+        measured=True,
+        at_ceiling=bool((trained & (wanted > ceiling)).any()),
+    )
 
 
-def _bound(clip: float) -> float:
-    return float(np.float32(min(max(clip, _FLOOR), _CEILING)))
+def _scales(weights: Weights, card: ModelCard) -> Vector:
+    """Return the rms of each tensor. Biases start at zero, so a vector gets at least the median of the kernels."""
+    own = np.array([max(rms(weights[span]), _LEAST_SCALE) for span in card.table.splits()])
+    is_kernel = np.array([len(slot.shape) > 1 for slot in card.tensors])
+    return np.where(is_kernel, own, np.maximum(own, np.median(own[is_kernel]))) if is_kernel.any() else own
+
+
+def _bits(clips: Vector, level: Vector, sizes: NDArray[np.int64]) -> int:
+    """Return the bits that give the average coordinate its tensor's ``level``. Unchanged tensors do not count."""
+    moved = (level > 0) & (sizes > 0)
+    if not moved.any():
+        return MAX_BITS
+    needed = 1 + np.average(np.log2(1 + clips[moved] / level[moved]), weights=sizes[moved])
+    return min(max(math.ceil(needed), _FEWEST_BITS), MAX_BITS)
+
+
+def _bounded(clips: Vector) -> tuple[float, ...]:
+    return tuple(np.clip(clips, 2.0**-40, 2.0**20).astype(np.float32).tolist())

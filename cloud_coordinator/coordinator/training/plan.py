@@ -12,23 +12,26 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
 from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
-from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
+from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Eligibility,
     EvaluatePurpose,
+    Optimizer,
     Plan,
     Purpose,
     Quantization,
     Quorum,
     Robust,
+    Training,
     TrainPurpose,
 )
 
@@ -40,6 +43,10 @@ _NARROWEST_LANE: Final = 8
 """Leaves a small fleet room for devices that connect after the round has opened."""
 _STATISTICS_BITS: Final = 12
 """Fewest bits of an update with moving statistics in it."""
+_LARGEST: Final = limits.MAX_UPDATE - limits.MIB
+"""The most bytes to which a sketch grows. The rest is for the header and the answers to queries."""
+_FIRST_REACH: Final = 1000
+"""The steps per epoch that a first clip holds. An adaptive optimizer moves a weight by about its rate in each."""
 
 
 def _measuring_time(config: RoundConfig) -> float:
@@ -101,7 +108,7 @@ def training_purpose(
     class_weights(config.training.class_weight, card)
     analytics = _with_counts(analytics, config, card)
     live = history.rounds < config.statistics_rounds
-    quantization = _quantization(config, base, card, live=live)
+    quantization = _quantization(config, base, card, training, live=live)
     sketch: tuple[int, ...] = ()
     if budget := config.narrow_lane_budget(card.parameters):
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
@@ -109,6 +116,9 @@ def training_purpose(
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
+        if config.aggregation.sizes_sketch:
+            most = choose_slots(card, budget=_LARGEST, lane_bits=quantization.lane_bits, meta_words=words, live=live)
+            sketch = tuple(map(min, enlarge(sketch, card, base.clips.undone.assumed), most))
     return TrainPurpose(
         model_version=base.version,
         model_sha256=base.sha256,
@@ -221,15 +231,21 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
     return min(max(likely, last_sum, config.aggregation.minimum_cohort), cap) if devices else cap
 
 
-def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live: bool) -> Quantization:
+def _quantization(
+    config: RoundConfig, base: PlanBase, card: ModelCard, training: Training, *, live: bool
+) -> Quantization:
     # Variances of one layer differ by a factor of a hundred, and the small ones matter as much as the large ones.
     bits = max(base.clips.bits, _STATISTICS_BITS) if live and card.statistics else base.clips.bits
+    clips = base.clips.clips
+    if not base.clips.measured and training.optimizer is not Optimizer.SGD and training.learning_rate:
+        reach = _FIRST_REACH * training.learning_rate * training.epochs
+        clips = tuple(clip if i in card.statistics else min(clip, reach) for i, clip in enumerate(clips))
+    compared = config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE
     return Quantization(
         bits=bits,
         lane_bits=choose_lane_bits(bits, config.selection.cohort_cap),
-        clips=base.clips.clips,
+        clips=clips,
         weight_cap=config.aggregation.weight_cap,
         statistics=card.statistics,
-        usual_work=base.clips.work,
-        compared=config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE,
+        usual_work=base.clips.work if compared else 0.0,
     )

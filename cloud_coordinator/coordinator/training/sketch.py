@@ -1,14 +1,33 @@
-"""Divide the byte budget of a masked update among the model's tensors (docs/adr/0010). Pure."""
+"""Size the sketches of masked updates, and measure whether their noise costs progress (docs/adr/0010). Pure.
+
+A sketch with ``r`` weights per slot adds ``r - 1`` times the step's energy as noise. If devices undo the fraction ``a``
+of a random change in one round, the squared error changes by about ``(1 - a)**2 + (r - 1) * a**2``. So the *load*
+``(r - 1) * a`` is harmless well below 1, and training diverges near 2.
+"""
 
 from __future__ import annotations
 
 import bisect
 import math
+from collections.abc import Sequence
+from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Undone
+from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.secure.masking import body_size
+
+_HARMFUL_LOAD: Final = 0.5
+_WANTED_LOAD: Final = 0.05
+_NOTICEABLE: Final = 0.01
+"""The fraction from which even a low load costs progress. Classifiers stay below it, and regressions reach 1."""
+_SURE: Final = 3.0
+"""The standard errors by which a measurement must pass a threshold."""
+_MEMORY: Final = 0.7
+"""The weight that earlier measurements keep in each round."""
 
 
 def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: int, live: bool) -> tuple[int, ...]:
@@ -48,3 +67,57 @@ def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: in
 
     too_large = bisect.bisect_right(range(max(layers) + 1), room, key=lambda share: sum(slots(share)))
     return slots(max(too_large - 1, 0))
+
+
+def enlarge(slots: Sequence[int], card: ModelCard, undone: float) -> tuple[int, ...]:
+    """Return at least these slots, and enough for a harmless load if devices undo the fraction ``undone``."""
+    share = min(undone / _WANTED_LOAD, 1.0)
+    return tuple(
+        count if i in card.statistics else max(count, math.ceil(share * slot.size))
+        for i, (slot, count) in enumerate(zip(card.tensors, slots, strict=True))
+    )
+
+
+def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence[int], card: ModelCard) -> Undone:
+    """Add one round's measurement of the fraction of a random change that devices undo.
+
+    The last patch's rounding error is a random change that the coordinator knows. The measurement is the mean delta's
+    component against it. It needs neither validation data nor a report.
+
+    Args:
+        before: The earlier measurements.
+        mean: The round's lifted mean delta, float64 of shape (parameters,).
+        error: The last step minus the last patch, float32 of shape (parameters,).
+        slots: The number of slots of each tensor in the round.
+        card: The card of the model.
+    """
+    ratios, spans = _ratios(slots, card), card.table.splits()
+    measured = [span for span, ratio in zip(spans, ratios, strict=True) if ratio > 1]
+    if before.assumed and not measured:
+        # Once all tensors are sent whole, the largest one shows when a sketch is harmless again.
+        measured = [max(spans, key=lambda span: span.stop - span.start)]
+    precision = _MEMORY * before.precision
+    total = before.estimate * precision
+    for span in measured:
+        # Devices cannot undo more than they move. The floor keeps one quiet round from outweighing all later ones.
+        if deviation := max(rms(mean[span]), rms(error[span])):
+            total += float((mean[span] * error[span]).sum()) / deviation**2
+            precision += (span.stop - span.start) * (rms(error[span]) / deviation) ** 2
+    if not measured or precision < 1:
+        return before
+    estimate, margin, assumed = total / precision, _SURE / math.sqrt(precision), before.assumed
+    if estimate - margin > max(assumed, min(_NOTICEABLE, _HARMFUL_LOAD / max(ratios))):
+        assumed = min(estimate, 1.0)
+    elif estimate < assumed / 2:
+        assumed /= 2
+    return Undone(estimate=estimate, precision=precision, assumed=assumed)
+
+
+def damping(slots: Sequence[int], card: ModelCard, undone: float) -> list[float]:
+    """Return the factor by which each tensor's step must shrink so that its noise does not outweigh its progress."""
+    return [1 / max((ratio - 1) * undone, 1.0) for ratio in _ratios(slots, card)]
+
+
+def _ratios(slots: Sequence[int], card: ModelCard) -> list[float]:
+    """Return the weights per slot of each tensor. Moving statistics are either whole or frozen."""
+    return [1.0 if i in card.statistics else card.tensors[i].size / count for i, count in enumerate(slots)]

@@ -20,19 +20,22 @@ from typing import Any, Final, Protocol
 import msgpack
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, CoordinatorConfig, OptimizerConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, OptimizerConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.clips import default_bits, next_clips
+from fleetfed.cloud_coordinator.coordinator.training.clips import next_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
+from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, measure_undone
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
+from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.step import step_rms
+from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.patch.delta import PatchResult, Weights, make_patch
 from fleetfed.shared.round_scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.secure.masking import body_size
@@ -88,10 +91,12 @@ class UsableSum:
     Attributes:
         values: The lanes' sums, with all noise in a DP round.
         meta: The devices' summed reports, likewise with noise.
+        votes: The reports of each masked sum, or empty if every update was checked.
     """
 
     values: Values
     meta: MetaSum
+    votes: Sequence[MetaSum] = ()
 
 
 class SumReader(ABC):
@@ -103,18 +108,6 @@ class SumReader(ABC):
 
         Raises:
             RemoteProtocolError: The sum is impossible.
-        """
-
-    @abstractmethod
-    def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
-        """Return the clips of the next plan.
-
-        Args:
-            clips: The clips of this plan, with their state.
-            meta: The devices' summed reports, as `read` returned them.
-            plan: The plan of the round.
-            config: The configuration of the adaptive clips.
-            card: The card of the model.
         """
 
 
@@ -131,20 +124,13 @@ class ExactSums(SumReader):
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
         """Check the sum, and unpack it."""
         del plan
-        return UsableSum(meta=check_partial(total), values=total.values())
-
-    def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
-        """Adapt the clips to the reported sizes of the deltas."""
-        config = replace(
-            config, bits=config.bits or default_bits(plan.train.dimension, sketched=bool(plan.train.sketch))
-        )
-        return next_clips(
-            clips, meta, config, card.statistics, frozen=not plan.train.training.live_statistics, votes=self._votes
-        )
+        return UsableSum(meta=check_partial(total), values=total.values(), votes=self._votes)
 
 
 _EXACT: Final = ExactSums()
 _MARGIN: Final = 0.95
+_FIRST_UNDONE: Final = 0.25
+"""The fraction that a model's first step is damped for. Nothing is measured yet, and the first step is the largest."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -157,8 +143,7 @@ class Step:
         clips: The clips of the next plan.
         meta: The devices' summed reports.
         moved: Root mean square of the change of the weights (`step_rms`).
-        scale: Factor by which the step was scaled down to the policy's ``largest_step``; 1 if it was not.
-        warnings: What the operator should know about this step.
+        limits: What made the step smaller or coarser than the sum asked for.
     """
 
     patched: PatchResult
@@ -166,8 +151,7 @@ class Step:
     clips: ClipState
     meta: MetaSum
     moved: float
-    scale: float
-    warnings: tuple[str, ...]
+    limits: tuple[Limit, ...]
 
 
 class MeanRule(Protocol):
@@ -231,10 +215,15 @@ def take_step(
     try:
         usable = sums.read(total, plan)
         meta = usable.meta
-        if robust is None:
-            vector = scheme.lift(mean_delta(usable.values, scheme.grid, weight=meta.weight))
-        else:
-            vector = scheme.lift(robust.mean(scheme.grid))
+        mean = robust.mean(scheme.grid) if robust else mean_delta(usable.values, scheme.grid, weight=meta.weight)
+        vector, damped = scheme.lift(mean), False
+        # Under differential privacy, devices report nothing, and the grid and the sketch follow from the noise.
+        adapts = plan.privacy is None
+        if adapts and (slots := plan.train.sketch):
+            if state.residual is not None:
+                clips = replace(clips, undone=measure_undone(clips.undone, vector, state.residual, slots, card))
+            factors = damping(slots, card, clips.undone.assumed if clips.measured else _FIRST_UNDONE)
+            vector, damped = _scaled(vector, factors, card), clips.measured and min(factors) < 1
         name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
@@ -246,7 +235,6 @@ def take_step(
             bits=config.patch.bits,
             budget=budget,
             sketches=scheme.sketches,
-            clip=config.patch.clip,
             kinds=card.kinds,
             frozen=not plan.train.training.live_statistics,
         )
@@ -255,41 +243,43 @@ def take_step(
         while (moved := step_rms(base, patched.file, card.table, card.statistics)) > largest > 0:
             scale *= _MARGIN * largest / moved
             factors = [1.0 if i in card.statistics else scale for i in range(len(card.tensors))]
-            patched = patch(base, step * np.repeat(factors, [slot.size for slot in card.tensors]), card.table)
+            patched = patch(base, _scaled(step, factors, card), card.table)
         if not math.isfinite(moved):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")
-        after = sums.next_clips(clips, meta, plan, config.clips, card)
+        if adapts:
+            weights = read_weights(patched.file, card.table)
+            clips = next_clips(
+                clips,
+                meta,
+                votes=usable.votes,
+                mean=mean,
+                weights=weights,
+                train=plan.train,
+                card=card,
+                config=config.clips,
+            )
     except StorageError:
         raise
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
-    warnings = [scaled_down(scale)] if scale < 1 else []
-    if not config.patch.bits and len(patched.patch) > budget > 0:
-        warnings.append(_too_large(len(patched.patch), budget))
+    limits = {
+        Limit.LARGEST_STEP: scale < 1,
+        Limit.DAMPED: damped,
+        Limit.PATCH: not config.patch.bits and len(patched.patch) > budget > 0,
+        Limit.CLIPS: adapts and clips.at_ceiling,
+    }
     return Step(
         patched=patched,
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
-        clips=after,
+        clips=clips,
         meta=meta,
         moved=moved,
-        scale=scale,
-        warnings=tuple(warnings),
+        limits=tuple(limit for limit, applies in limits.items() if applies),
     )
 
 
-def _too_large(size: int, budget: int) -> str:
-    return (
-        f"the patch has {size} bytes even at the coarsest resolution, but the budget is {budget}. Raise update_bytes, "
-        "or use FedAvg as the server optimizer"
-    )
-
-
-def scaled_down(scale: float) -> str:
-    """Return the warning for a step that was scaled down."""
-    return (
-        f"the step was scaled by {scale:.2g} to fit the policy's largest_step. If this recurs, lower the learning "
-        "rate, standardize the data, or raise largest_step"
-    )
+def _scaled(vector: Vector, factors: Sequence[float], card: ModelCard) -> Vector:
+    return vector * np.repeat(factors, [slot.size for slot in card.tensors])
 
 
 def _optimizer(

@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, Serv
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
+from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.measurement import Measurement
@@ -75,11 +76,13 @@ class RoundVersion:
         record: The record of the version, without the fields about the round.
         meta: The devices' summed reports.
         validation: Its metrics on the validation set, or None.
+        limits: As in `Step`.
     """
 
     record: VersionRecord
     meta: MetaSum
     validation: Measurement | None = None
+    limits: tuple[Limit, ...] = ()
 
 
 class Versions:
@@ -197,10 +200,9 @@ class Versions:
             raise ConfigError(
                 f"model {source.card.name} was not published, because its loss on the validation set is not finite"
             )
-        sizes = [slot.size for slot in source.card.tensors]
         try:
             weights = read_weights(source.file, source.card.table)
-            clips = first_clips(weights, sizes, self._config.clips, source.card.statistics)
+            clips = first_clips(weights, source.card, self._config.clips)
             full = make_publishable(source.file, level=_FILE_LEVEL, chunk=self._chunk)
             card = publishable_card(source.encoded_card, chunk=self._chunk)
         except (ValueError, LocalProtocolError) as error:
@@ -250,7 +252,6 @@ class Versions:
             parent=parent,
             origin=Origin.ROLLBACK,
             source=source.version,
-            metrics={name: value for name, value in source.metrics.items() if name != "step_scale"},
             card_ref=card.ref,
             full_ref=full.ref,
             patch_ref=None,
@@ -351,10 +352,6 @@ class Versions:
                 _log.error("version %d was not evaluated: %s", number, error)
         metrics = {} if validation is None else dict(validation.values)
         metrics["step"] = step.moved
-        if step.scale < 1:
-            metrics["step_scale"] = step.scale
-        for warning in step.warnings:
-            _log.warning("version %d: %s", number, warning)
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss
         patch = make_publishable(step.patched.patch, level=_PATCH_LEVEL, chunk=self._chunk)
@@ -384,7 +381,7 @@ class Versions:
             state=state,
             clips=step.clips,
         )
-        return RoundVersion(record=record, meta=step.meta, validation=validation)
+        return RoundVersion(record=record, meta=step.meta, validation=validation, limits=step.limits)
 
     def _whole_is_due(self, patch: BlobRef) -> bool:
         """Return whether to publish a version whole too: new devices fetch every patch since the last whole file."""

@@ -45,24 +45,18 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
     )
 
 
-def follow(total: float, votes: Sequence[float], before: float) -> tuple[float, bool]:
-    """Return the value that a scale follows, and whether it is disputed; all values are logarithms to base 2.
+def follow(total: float, votes: Sequence[float]) -> float:
+    """Limit a scale to about the median of the sums, or the lower of two. All values are logarithms to base 2.
 
     Sums that roughly agree give the total, so that honest fleets make the same model however they are divided into
-    sites. If two sums disagree, the previous value is the third vote. A malicious device can then freeze the scale, but
-    not move it. A single sum cannot be checked.
+    sites.
 
     Args:
         total: The mean over all devices.
         votes: The mean of each masked sum.
-        before: The value that the scale has followed so far.
     """
-    if len(votes) < 2:
-        return total, False
-    if len(votes) == 2 and abs(votes[0] - votes[1]) > 2 * _OCTAVES:
-        return statistics.median([*votes, before]), True
-    middle = statistics.median(votes)
-    return min(max(total, middle - _OCTAVES), middle + _OCTAVES), False
+    middle = statistics.median_low(votes or [total])
+    return min(max(total, middle - _OCTAVES), middle + _OCTAVES)
 
 
 def trim(total: float, votes: Sequence[float]) -> float:

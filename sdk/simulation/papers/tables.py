@@ -92,7 +92,6 @@ FEDKEEPER: Final = Paper(
                 "epochs": 5,
                 "fraction": 0.3,
                 "server": {"name": "momentum", "beta1": 0.7},
-                "clips": {"first_bits": 4},
                 **_SGD,
             },
             later={

@@ -40,9 +40,9 @@ def test_large_norm_update_is_downweighted_only_as_far_as_its_work_explains(seen
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
 
 
-@pytest.mark.parametrize(("compared", "rms", "weight"), [(True, 0.45, 22), (False, 0.45, 50), (False, 2.2, 11)])
-def test_a_large_update_keeps_more_weight_if_it_cannot_be_an_outlier(compared: bool, rms: float, weight: int) -> None:
-    quantization = dataclasses.replace(plan().train.quantization, usual_work=100.0, compared=compared)
+@pytest.mark.parametrize(("usual_work", "rms", "weight"), [(100.0, 0.45, 22), (0.0, 2.2, 50)])
+def test_a_large_update_keeps_its_weight_if_it_cannot_be_an_outlier(usual_work: float, rms: float, weight: int) -> None:
+    quantization = dataclasses.replace(plan().train.quantization, usual_work=usual_work)
     result = dataclasses.replace(trained(examples=50), seen=10_000)
     result.delta[:] = rms * quantization.clips[0]
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
@@ -50,6 +50,7 @@ def test_a_large_update_keeps_more_weight_if_it_cannot_be_an_outlier(compared: b
 
 @pytest.mark.slow
 @pytest.mark.smoke
+@pytest.mark.filterwarnings("ignore:round .* (weight_cap|clips.reach)")
 @pytest.mark.parametrize("weight_cap", [1000, 1])
 @pytest.mark.parametrize("batches", [0, 90])
 def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weight_cap: int, batches: int) -> None:
@@ -70,9 +71,6 @@ def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weight_c
         seconds=batches,
         time_budget_factor=0,
         weight_cap=weight_cap,
-        # With two sites of two, the rule trims nothing, and only turns on the simulated norm check.
-        robust="median",
-        device_labels={"d-01": {"site": "north"}, "d-02": {"site": "north"}},
     )
     assert [row["contributors"] for row in run.history] == [4] * 6
     assert run.history[-1]["accuracy"] > 0.8

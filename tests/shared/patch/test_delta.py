@@ -71,7 +71,7 @@ def test_patch_changes_only_weight_bytes() -> None:
 
 @pytest.mark.parametrize("bits", [4, 8])
 def test_patch_error_is_within_half_a_level_and_kept_in_the_residual(bits: int) -> None:
-    base, made = patched(bits=bits, clip=8.0)
+    base, made = patched(bits=bits)
     step, old, new = step_of(1), read_weights(base, TABLE), read_weights(made.file, TABLE)
     moved = new.astype(np.float64) - old
     rounding = np.abs(old).max() * 2.0**-23
@@ -79,7 +79,7 @@ def test_patch_error_is_within_half_a_level_and_kept_in_the_residual(bits: int) 
     at = 0
     for slot in TABLE.tensors:
         part = slice(at, at + slot.size)
-        level = 8.0 * np.sqrt(np.mean(step[part] ** 2)) / (2 ** (bits - 1) - 1)  # nothing lies beyond 8 rms here
+        level = 14.0 * np.sqrt(np.mean(step[part] ** 2)) / (2 ** (bits - 1) - 1)  # nothing lies beyond 14 rms here
         assert np.abs(made.residual[part]).max() <= level / 2 * (1 + 1e-6) + rounding
         at += slot.size
 
@@ -99,13 +99,12 @@ def test_patch_residual_bounds_the_error_over_many_patches(bits: int, bound: flo
     assert np.abs(got - wanted).max() < bound
 
 
-def test_patch_clips_an_outlier_to_preserve_resolution_of_other_weights() -> None:
-    step = step_of(2)
-    step[0] = 10.0
-    made = make_patch(file_of(), step, TABLE, bits=8, clip=4.0)
-    at_most = 4.0 * np.sqrt(np.mean(step[:500] ** 2))
-    assert np.abs(made.residual[1:500]).max() <= at_most / 127 / 2 * 1.001 + 1e-6
-    assert made.residual[0] == pytest.approx(10.0 - at_most, rel=1e-3)
+@pytest.mark.parametrize("bits", [0, 16])
+def test_step_in_a_single_weight_arrives_whole(bits: int) -> None:
+    step = np.zeros(DIMENSION)
+    step[600] = 1.0
+    moved = read_weights(make_patch(file_of(), step, TABLE, bits=bits).file, TABLE) - read_weights(file_of(), TABLE)
+    np.testing.assert_allclose(moved, step, atol=0.01)
 
 
 def test_tensor_with_zero_step_stays_bit_identical() -> None:
@@ -128,12 +127,10 @@ def test_zero_step_produces_a_minimal_patch() -> None:
     assert bytes(apply_patch(base, TABLE, made.patch)) == base
 
 
-@given(st.integers(0, 2**32), st.sampled_from([0, 2, 4, 8, 16]), st.floats(1e-6, 1e3), st.floats(0.5, 20))
-def test_patch_reproduces_the_target_for_any_step_bits_and_clip(
-    seed: int, bits: int, scale: float, clip: float
-) -> None:
+@given(st.integers(0, 2**32), st.sampled_from([0, 2, 4, 8, 16]), st.floats(1e-6, 1e3))
+def test_patch_reproduces_the_target_for_any_step_and_bits(seed: int, bits: int, scale: float) -> None:
     base = file_of()
-    made = make_patch(base, step_of(seed, scale), TABLE, bits=bits, clip=clip)
+    made = make_patch(base, step_of(seed, scale), TABLE, bits=bits)
     assert bytes(apply_patch(base, TABLE, made.patch)) == made.file
 
 
@@ -212,7 +209,7 @@ def test_patch_with_flipped_byte_never_produces_a_wrong_file(at: int, flip: int)
         assert bytes(apply_patch(base, TABLE, bytes(bad))) == made.file
 
 
-def test_make_patch_rejects_invalid_step_bits_or_clip() -> None:
+def test_make_patch_rejects_invalid_step_or_bits() -> None:
     base = file_of()
     with pytest.raises(ValueError, match="step"):
         make_patch(base, np.zeros(3), TABLE)
@@ -220,8 +217,6 @@ def test_make_patch_rejects_invalid_step_bits_or_clip() -> None:
         make_patch(base, np.full(DIMENSION, np.nan), TABLE)
     with pytest.raises(ValueError, match="bits"):
         make_patch(base, np.zeros(DIMENSION), TABLE, bits=12)
-    with pytest.raises(ValueError, match="clip"):
-        make_patch(base, np.zeros(DIMENSION), TABLE, clip=0)
 
 
 LARGE = table_of((0, 60_000), (240_000, 500))

@@ -140,7 +140,7 @@ class LocalFleet:
                 **(rounds or {}),
             },
             # 16 bits: what a device contributed is in the model almost to the bit.
-            tables={"autostart": False, "clips": {"bits": 8, "first_bits": 8}, "patch": {"bits": 16}},
+            tables={"autostart": False, "patch": {"bits": 16}},
             device={"trainer": f"fleetfed_testing.trainers:{trainer}", "run": {"seed": seed}},
             listens=self.fleet.listens,
         )

@@ -27,7 +27,7 @@ VERSION = VersionRecord(
     full_ref=REF,
     metrics={"accuracy": 0.25},
     created=7,
-    clips=ClipState(bits=4, clips=(0.5,), multipliers=(8.0,)),
+    clips=ClipState(bits=4, clips=(0.5,)),
 )
 ROUND = RoundRecord(number=3, plan_hash=b"p" * 32, plan=b"plan", base=1, awaited=frozenset({"g"}), opened=1, expires=9)
 MEMBER = UpdateHeader(device="d", site="s", message_id=MessageId(b"m" * 16), header=Digest(b"h" * 32), size=50)

@@ -31,7 +31,7 @@ BASE = VersionRecord(
     card=b"c" * 32,
     card_ref=make_publishable(b"x").ref,
     created=0,
-    clips=ClipState(bits=4, clips=(1.0, 1.0), multipliers=(8.0, 8.0)),
+    clips=ClipState(bits=4, clips=(1.0, 1.0)),
 )
 
 
@@ -67,9 +67,9 @@ def test_plan_specifies_statistics_tensors_and_starting_version() -> None:
 
 
 def test_plan_specifies_whether_the_round_detects_outliers() -> None:
-    assert plan_of().train.quantization.compared
-    assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).train.quantization.compared
-    assert not plan_of(mode=Mode.SECURE).train.quantization.compared
+    assert plan_of().train.quantization.usual_work
+    assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).train.quantization.usual_work
+    assert not plan_of(mode=Mode.SECURE).train.quantization.usual_work
 
 
 def test_clip_norm_is_rejected_for_a_model_built_without_clipping() -> None:

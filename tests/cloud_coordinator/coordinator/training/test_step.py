@@ -37,7 +37,7 @@ from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Plan, Training
 
 FILE, CARD = small_model()
-CLIPS = first_clips(read_weights(FILE, CARD.table), [slot.size for slot in CARD.tensors], ClipConfig())
+CLIPS = first_clips(read_weights(FILE, CARD.table), CARD, ClipConfig())
 BASE = VersionRecord(
     version=1,
     parent=0,
@@ -97,7 +97,7 @@ def test_applying_the_patch_reproduces_the_new_version() -> None:
 
 
 def test_step_with_16_bit_patch_equals_the_weighted_mean() -> None:
-    made = step(config(bits=16, clip=64.0))
+    made = step(config(bits=16))
     weights = np.array([float(update.meta[1]) for update in UPDATES])
     limit = RING.limit(1)
     expected = np.zeros(CARD.parameters)

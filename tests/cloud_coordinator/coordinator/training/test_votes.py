@@ -31,7 +31,7 @@ HONEST = Contribution(
     holdout_score=0.9,
     holdout_loss=0.5,
     clipped=(0, 0),
-    log2_rms=(-6.0, -6.0),
+    log2_rms=(-16.0, -16.0),
     comparison=Comparison(examples=10, newer=0.9, older=0.9, better=0, worse=0),
     profile=PROFILE,
 )
@@ -143,28 +143,23 @@ async def test_single_sum_can_reach_the_target_if_minimum_sums_is_one(make: Make
     assert (fleet.world.state(), await fleet.warnings()) == (State.FINISHED, "")
 
 
-@pytest.mark.parametrize("count", [2, 3])
+@SITES
 @pytest.mark.parametrize(
     "claim",
-    [{"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}, {"examples": 2**45}],
-    ids=["large", "small", "clipped", "work"],
+    [{"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}],
+    ids=["large", "small", "clipped"],
 )
-async def test_one_forged_sum_has_bounded_effect_on_quantization(make: Make, count: int, claim: dict[str, Any]) -> None:
-    fleet = make(count)
-    await fleet.rounds(3)
-    before = fleet.world.plan()[0].train.quantization
-    await fleet.rounds(6, **claim)
-    after = fleet.world.plan()[0].train.quantization
-    for ratio in (*np.divide(after.clips, before.clips), after.usual_work / before.usual_work):
-        assert 1 / 3 < ratio < 3
-
-
-async def test_initial_bit_width_is_kept_while_two_sums_disagree(make: Make) -> None:
-    fleet = make(2)
-    await fleet.rounds(2, log2_rms=(8.0, 8.0))
-    assert fleet.world.plan()[0].train.quantization.bits == 8
-    await fleet.rounds(1)
-    assert fleet.world.plan()[0].train.quantization.bits == 6
+async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_warning(
+    make: Make, count: int, claim: dict[str, Any]
+) -> None:
+    honest, fleet = make(count), make(count)
+    await honest.rounds(7)
+    await fleet.rounds(7, **claim)
+    expected, found = (each.world.plan()[0].train.quantization for each in (honest, fleet))
+    ratios = np.divide(found.clips, expected.clips)
+    assert all(0.9 < each < 9 for each in ratios)
+    assert ("clips.reach" in await fleet.warnings()) == (max(ratios) > 1.1)
+    assert "clips.reach" not in await honest.warnings()
 
 
 async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:

@@ -1,0 +1,43 @@
+"""Find the limits on a round's updates that its plan and the devices' reports show. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.aggregate.lanes import WORD_BITS
+from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.control.limits import Limit
+from fleetfed.shared.wire.messages import Robust, TrainPurpose
+
+_TRUNCATED: Final = 0.1
+"""The clipped fraction of one device's tensor that changes its update noticeably."""
+_UNEQUAL: Final = 1.02
+"""The ratio of two means from which they differ by more than rounding."""
+
+
+def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig) -> Iterator[Limit]:
+    """Yield the limits that applied before the updates were summed. A DP round has no reports that show any."""
+    if not meta.clipped:
+        return
+    quantization = train.quantization
+    clipped = max(each for i, each in enumerate(meta.clipped) if i not in quantization.statistics)
+    is_truncated = clipped * meta.count > _TRUNCATED
+    if is_truncated and train.robust is not Robust.NONE:
+        yield Limit.ROBUST
+    # A device that lowers its weight to fit the clips would look like a capped one.
+    if not is_truncated and _caps_weights(train, meta):
+        yield Limit.WEIGHT_CAP
+    slots = sum(each for i, each in enumerate(train.sketch) if i not in quantization.statistics)
+    if 8 * slots // (WORD_BITS // quantization.lane_bits) > config.narrow_lane_budget(train.dimension) > 0:
+        yield Limit.ENLARGED
+
+
+def _caps_weights(train: TrainPurpose, meta: MetaSum) -> bool:
+    cap = train.quantization.weight_cap
+    epochs = max(train.training_of(labels).epochs for labels in ({}, *(each.labels for each in train.training_for)))
+    # A cap of 1 is the choice of equal weights. Equal devices above the cap lose nothing either, and only for them is
+    # the geometric mean of the work as large as the product of the arithmetic means.
+    unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL * meta.work
+    return cap > 1 and unequal and meta.examples / epochs > max(_UNEQUAL * meta.weight, meta.weight + cap / 2)

@@ -1,0 +1,62 @@
+"""What can make a round differ from FedAvg, and the warning once that lasts. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from enum import StrEnum
+from typing import Final
+
+_WINDOW: Final = 5
+_LASTING: Final = 3
+
+
+class Limit(StrEnum):
+    """A stable label in the ``limits`` of a round's row."""
+
+    CLIPS = "clips"
+    ROBUST = "robust"
+    WEIGHT_CAP = "weight_cap"
+    OUTLIERS = "outliers"
+    QUARANTINE = "quarantine"
+    LARGEST_STEP = "largest_step"
+    DAMPED = "damped"
+    ENLARGED = "enlarged"
+    PATCH = "patch"
+
+
+_AT_ONCE: Final = (Limit.LARGEST_STEP, Limit.ENLARGED, Limit.PATCH)
+"""These follow from the sum itself, and one round is worth a warning."""
+_WARNINGS: Final = {
+    Limit.CLIPS: "devices report updates that are too large for the widest clips. A device may have faulty data, or "
+    "send false reports. If the updates are honest, raise clips.reach",
+    Limit.ROBUST: "the robust rule clips updates that are far larger than the typical one. To learn what few devices "
+    "have seen, set aggregation.robust = 'none'",
+    Limit.WEIGHT_CAP: "some devices have more examples than count toward their weight. To weight them as FedAvg does, "
+    "raise aggregation.weight_cap and the policy's weight_cap",
+    Limit.OUTLIERS: "gateways leave out updates as outliers. If these are honest, raise clips.reach, and keep "
+    "aggregation.robust = 'none'",
+    Limit.QUARANTINE: "devices were quarantined automatically, so their data is not learned. If they are honest, run "
+    "`fleetfed fleet unquarantine DEVICE`, and raise clips.reach or set quarantine_strikes = 0",
+    Limit.LARGEST_STEP: "the step was scaled down to fit the policy's largest_step. If this recurs, lower the learning "
+    "rate, standardize the data, or raise largest_step",
+    Limit.DAMPED: "steps are damped, because the sketch's noise would outweigh their progress. To learn at full speed, "
+    "raise or remove aggregation.update_bytes",
+    Limit.ENLARGED: "updates are larger than the default budget, because the sums show that a smaller sketch costs "
+    "progress. A malicious device can cause this too. To limit the traffic, set aggregation.update_bytes",
+    Limit.PATCH: "the patch exceeds its budget even at the coarsest resolution. Raise aggregation.update_bytes, or use "
+    "FedAvg as the server optimizer",
+}
+
+
+def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
+    """Return a warning, with the setting that lifts it, for each limit that applied in three of the last five rounds.
+
+    Args:
+        rounds: The ``limits`` of each round that made a version, oldest first.
+    """
+    recent = rounds[-_WINDOW:]
+    return [
+        warning
+        for limit, warning in _WARNINGS.items()
+        if sum(limit in each for each in recent) >= _LASTING or (limit in _AT_ONCE and recent and limit in recent[-1])
+    ]
