@@ -1,4 +1,4 @@
-"""Covers `docs/tutorials/vibration.md`: its scripts detect faults with default settings and no pooled data."""
+"""Covers `docs/tutorials/vibration.md`: its scripts detect faults with default settings."""
 
 from __future__ import annotations
 
@@ -10,10 +10,16 @@ from fleetfed_testing.documents import ROOT, File, Reader, steps
 from fleetfed_testing.waiting import PATIENCE
 
 PAGE = ROOT / "docs" / "tutorials" / "vibration.md"
+SECOND_PART = "## Deploy a classifier"
 
 
-def test_vibration_tutorial_needs_at_most_40_lines_of_code() -> None:
-    lines = [line for step in steps(PAGE) for line in (step.text if isinstance(step, File) else step.line).splitlines()]
+@pytest.mark.parametrize("part", [{"last": SECOND_PART}, {"first": SECOND_PART}])
+def test_each_part_of_the_tutorial_needs_at_most_40_lines_of_code(part: dict[str, str]) -> None:
+    lines = [
+        line
+        for step in steps(PAGE, **part)
+        for line in (step.text if isinstance(step, File) else step.line).splitlines()
+    ]
     assert sum(bool(line.partition("#")[0].strip()) for line in lines) <= 40
 
 
@@ -23,7 +29,7 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
     # One command builds the model twice and runs all rounds.
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in steps(PAGE))
+        output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
     assert "the model now standardizes them" in output
     assert "Warning" not in output
     assert re.search(r"Error [\d.]+ after 20 rounds", output)
@@ -31,3 +37,18 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
     areas = [float(each) for each in re.findall(r"AUC ([\d.]+)", output)]
     assert len(areas) == 5
     assert min(areas) >= 0.98, output
+
+
+@pytest.mark.slow
+@pytest.mark.tensorflow
+def test_a_fault_that_one_of_20_machines_records_is_recognized_on_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
+    with Reader(tmp_path) as reader:
+        output = "".join(reader.follow(step) for step in (next(steps(PAGE)), *steps(PAGE, first=SECOND_PART)))
+    assert (tmp_path / "plant/coordinator/validation.npz").exists(), "or no score would decide the release"
+    before, after = map(int, re.findall(r"bearing: (\d+) of 100", output))
+    assert before <= 5, output
+    assert after >= 90, output
+    assert min(map(int, re.findall(r"(?:idle|running): (\d+) of 100", output))) >= 95, output
