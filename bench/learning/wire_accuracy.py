@@ -1,10 +1,10 @@
 """The size of masked updates and patches, and what they cost in accuracy.
 
-Each task runs with the default compression, and with 16 bits in both directions and no sketch, which stands in for
-float32. Both arms start from the same model, select the same devices and see the same batches. Sizes are those of the
-largest round and exclude headers and signatures. The score is the mean over the last rounds.
+These tasks train TFLite models on real data. The control is the float32 FedAvg of `Run.compare`, which has no clips or
+weight cap. Both arms start from the same model, select the same devices and see the same batches. Sizes are those of
+the largest round and exclude headers and signatures. The score is the mean over the last rounds.
 
-    python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 15 minutes per arm and seed on one core
+    python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 7 minutes per arm and seed on one core
     python -m bench.learning.wire_accuracy wearables --data hmp.npz
     python -m bench.learning.wire_accuracy lstm --data hmp.npz             # lstm and regression need TensorFlow
     python -m bench.learning.wire_accuracy shards --budgets 2000 4000      # also with these values of update_bytes
@@ -13,19 +13,22 @@ largest round and exclude headers and signatures. The score is the mean over the
 from __future__ import annotations
 
 import argparse
+import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
 from fleetfed import partition, simulate
+from fleetfed.sdk.comparison.baselines import fedavg
+from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.data import datasets
+from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples, hmp, mnist
 from fleetfed.sdk.simulation.papers.tables import WEARABLES
 
-EXACT: Final = {"update_bytes": 0, "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
 ADAM: Final = {"optimizer": "adam", "learning_rate": 0.001}
 
 
@@ -47,9 +50,10 @@ def cnn(path: Path, seed: int) -> Task:
 
 
 def wearables(path: Path, seed: int) -> Task:
-    """The settings of ``fleetfed bench wearables``: one volunteer on each device."""
+    """The settings of ``fleetfed bench wearables`` without server momentum: one volunteer on each device."""
     table = WEARABLES.tables["baselines"]
     settings, later = dict(table.settings), dict(table.later or {})
+    del settings["server"]
     rounds, scored = settings.pop("rounds"), later.pop("rounds")
     return Task(table.model, hmp(path, seed), settings, rounds + scored, scored, later)
 
@@ -92,22 +96,32 @@ def _changed(data: FleetExamples, change: Callable[[Any, Any], tuple[Any, Any]])
     return FleetExamples({name: change(*each) for name, each in data.devices.items()}, change(*data.test))
 
 
-def measure(task: Task, seed: int, arm: dict[str, Any]) -> tuple[float, float, float, float]:
-    """Return the update's and the patch's size in KB, the score, and its largest fall from one round to the next."""
+def train(task: Task, seed: int, arm: dict[str, Any]) -> tuple[Run, Run]:
+    """Return the run before the scored rounds, and after them."""
     settings = {"holdout": 0, "seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
-    # Evaluating the CNN takes longer than a device's training, so its first rounds go without.
-    validation = None if task.model == "fedkeeper_cnn" else task.data.test
-    run = simulate(task.model, task.data.devices, task.rounds - task.scored, validation=validation, **settings)
-    run = simulate(run, task.data.devices, task.scored, validation=task.data.test, **settings | task.later)
+    first = simulate(task.model, task.data.devices, task.rounds - task.scored, **settings)
+    return first, simulate(first, task.data.devices, task.scored, validation=task.data.test, **settings | task.later)
+
+
+def measure(task: Task, run: Run) -> tuple[float, float, float]:
+    """Return the update's and the patch's size in KB, and the score."""
     made = [row for row in run.history if row["contributors"]]
-    scores = np.array([row[run.card.metric] for row in made if row[run.card.metric] is not None])
-    fall = -np.diff(scores).min() if run.card.classes else np.diff(scores).max()
     return (
         max(row["bytes_up"] / row["contributors"] for row in made) / 1000,
         max(row["bytes_down"] for row in made) / len(task.data.devices) / 1000,
-        scores[-task.scored :].mean(),
-        fall,
+        float(np.mean([row[run.card.metric] for row in made[-task.scored :]])),
     )
+
+
+def control(task: Task, first: Run, last: Run) -> tuple[float, float, float]:
+    """Return the same figures for float32 FedAvg with the participants of these runs."""
+    assert first.experiment is not None
+    rounds = [each.round_of(row) for run in (first, last) if (each := run.experiment) for row in each.rows(run.history)]
+    with tempfile.TemporaryDirectory() as directory:
+        versions = [weights for weights, _ in fedavg(Devices(first.experiment, Path(directory)), rounds)]
+    files = map(first.experiment.initial.file_with, versions[-task.scored :])
+    scores = [replace(first, model=file).evaluate(*task.data.test)[first.card.metric] for file in files]
+    return versions[0].nbytes / 1000, versions[0].nbytes / 1000, float(np.mean(scores))
 
 
 def main() -> None:
@@ -117,22 +131,25 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--budgets", type=int, nargs="+", default=[], help="further values of update_bytes")
     options = parser.parse_args()
-    arms: dict[str, dict[str, Any]] = {"default": {}, "16 bits": EXACT}
+    arms: dict[str, dict[str, Any]] = {"default": {}}
     arms |= {f"{budget} bytes": {"update_bytes": budget} for budget in options.budgets}
-    print(f"{'':<14}{'seed':>5}{'update KB':>11}{'patch KB':>11}{'score':>9}{'largest fall':>14}")
-    found: dict[str, list[tuple[float, ...]]] = {name: [] for name in arms}
+    print(f"{'':<14}{'seed':>5}{'update KB':>11}{'patch KB':>11}{'score':>9}")
+    found: dict[str, list[tuple[float, ...]]] = {name: [] for name in (*arms, "float32")}
 
-    def show(name: str, seed: object, up: float, down: float, score: float, fall: float) -> None:
-        print(f"{name:<14}{seed:>5}{up:>11.1f}{down:>11.1f}{score:>9.4f}{fall:>14.4f}", flush=True)
+    def show(name: str, seed: object, up: float, down: float, score: float) -> None:
+        print(f"{name:<14}{seed:>5}{up:>11.1f}{down:>11.1f}{score:>9.4f}", flush=True)
 
     for seed in options.seeds:
         task = TASKS[options.task](options.data, seed)
         for name, arm in arms.items():
-            found[name].append(measure(task, seed, arm))
+            first, last = train(task, seed, arm)
+            found[name].append(measure(task, last))
             show(name, seed, *found[name][-1])
+        found["float32"].append(control(task, first, last))
+        show("float32", seed, *found["float32"][-1])
     for name, rows in found.items():
-        up, down, scores, falls = zip(*rows, strict=True)
-        show(name, "all", max(up), max(down), float(np.mean(scores)), max(falls))
+        up, down, scores = zip(*rows, strict=True)
+        show(name, "all", max(up), max(down), float(np.mean(scores)))
 
 
 if __name__ == "__main__":
