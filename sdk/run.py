@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,10 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, 
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
-from fleetfed.sdk.comparison.compare import compare, print_bar
-from fleetfed.sdk.comparison.experiment import Experiment
 from fleetfed.sdk.comparison.result import Comparison
-from fleetfed.sdk.comparison.scoring import Evaluate
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
@@ -38,6 +35,10 @@ from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
 from fleetfed.shared.wire.metric import COUNTED, MONITOR, NOISE, UNCONFIRMED, Metric, Score
+
+if TYPE_CHECKING:
+    from fleetfed.sdk.comparison.experiment import Experiment
+    from fleetfed.sdk.comparison.scoring import Evaluate
 
 COLUMNS: Final = (
     "round",
@@ -180,6 +181,9 @@ class Run:
                 "it, and saving or pickling drops it. Call simulate(model, data, rounds).compare(), with `checkpoint` "
                 "to reuse a simulation or `replay` to repeat a real fleet's rounds"
             )
+        # The coordinator's image has `Run`, but not the device's trainer.
+        from fleetfed.sdk.comparison.compare import compare, print_bar
+
         show = print_bar if progress else lambda *_: None
         return compare(self.experiment, self.model, self.history, validation=validation, progress=show)
 

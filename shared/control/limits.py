@@ -25,7 +25,7 @@ class Limit(StrEnum):
 
 
 _AT_ONCE: Final = (Limit.LARGEST_STEP, Limit.ENLARGED, Limit.PATCH)
-"""These follow from the sum itself, and one round is worth a warning."""
+"""The limits that cause a warning if they applied in the last round."""
 _WARNINGS: Final = {
     Limit.CLIPS: "devices report updates that are too large for the widest clips. A device may have faulty data, or "
     "send false reports. If the updates are honest, raise clips.reach",
@@ -54,9 +54,9 @@ def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     Args:
         rounds: The ``limits`` of each round that made a version, oldest first.
     """
-    recent = rounds[-_WINDOW:]
+    recent, last = rounds[-_WINDOW:], rounds[-1] if rounds else ()
     return [
         warning
         for limit, warning in _WARNINGS.items()
-        if sum(limit in each for each in recent) >= _LASTING or (limit in _AT_ONCE and recent and limit in recent[-1])
+        if sum(limit in each for each in recent) >= _LASTING or (limit in _AT_ONCE and limit in last)
     ]

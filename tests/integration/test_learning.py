@@ -1,4 +1,4 @@
-"""Default settings learn what an independent float32 FedAvg learns, and whatever prevents that is reported."""
+"""Covers whether default settings learn what an independent float32 FedAvg learns, and the warnings if they cannot."""
 
 from __future__ import annotations
 

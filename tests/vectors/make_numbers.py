@@ -74,18 +74,16 @@ def patches() -> list[dict[str, Any]]:
     seed = hashlib.sha256(base).digest()
     sketches = [CountSketch(seed=seed, tensor=i, size=slot.size, slots=2) for i, slot in enumerate(slots)]
     lifted = np.append(sketches[0].lift(step[:2]), step[5:])
-    cases = [(step, bits, clip) for bits, clip in ((2, 2.0), (4, 4.0), (4, 12.0), (8, 4.0), (16, 4.0))]
+    cases = [(step, bits) for bits in (0, 4, 8, 16)]
     return [
         {
             "bits": bits,
             "tensors": [[slot.offset, slot.size] for slot in slots],
             "base": bytes(base).hex(),
-            "patch": (
-                made := make_patch(bytes(base), change, table, bits=bits, clip=clip, sketches=sketches)
-            ).patch.hex(),
+            "patch": (made := make_patch(bytes(base), change, table, bits=bits, sketches=sketches)).patch.hex(),
             "target": made.file.hex(),
         }
-        for change, bits, clip in (*cases, (lifted, 0, 14.0))
+        for change, bits in (*cases, (lifted, 0))
     ]
 
 

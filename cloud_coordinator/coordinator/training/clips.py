@@ -100,7 +100,7 @@ def next_clips(
     wanted, ceiling = _TYPICAL * typical, _MOST_GROWTH * reach
     if train.robust is Robust.NONE:
         grown = before * np.where(np.array(meta.clipped) * meta.count > _CLIPPED, 2.0, _DECAY * state.measured)
-        floor = np.minimum(reach, resolved * levels(config.bits)) if config.bits else reach
+        floor = np.minimum(reach, _LEVEL * resolved * levels(config.bits)) if config.bits else reach
         wanted = np.maximum.reduce([wanted, floor, grown])
     else:
         # A median does not average rounding errors out.

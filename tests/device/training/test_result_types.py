@@ -1,4 +1,4 @@
-"""The device unpickles only listed classes from its training process, so the list must follow the real types."""
+"""Covers the list of classes that a device unpickles from its training process, which must follow the real types."""
 
 from __future__ import annotations
 

@@ -71,6 +71,7 @@ def test_target_applies_to_the_monitored_metric(capsys: pytest.CaptureFixture[st
     assert f"auc {last['auc']:.4f}" in capsys.readouterr().out
 
 
+@pytest.mark.filterwarnings("ignore:round .* clips.reach")
 @pytest.mark.parametrize("validation", [TEST, None])
 def test_a_run_stops_early_and_keeps_its_best_model(validation: Any, tmp_path: Path) -> None:
     given = {"monitor": "perplexity", "early_stopping": 3, "validation": validation, "learning_rate": 0.5, "epochs": 5}

@@ -90,7 +90,7 @@ def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> 
 
 
 def test_a_patch_that_cannot_meet_its_budget_is_reported() -> None:
-    with pytest.warns(UserWarning, match=r"the patch has \d+ bytes even at the coarsest resolution"):
+    with pytest.warns(UserWarning, match="the patch exceeds its budget even at the coarsest resolution"):
         run(4, update_bytes=300, server={"name": "momentum"})
 
 

@@ -29,7 +29,7 @@ from fleetfed.shared.model.table import read_weights
 
 FREE: dict[str, Any] = {"mode": "plain", "policy": {"same_work": False, "largest_step": 0.0}}
 """The papers have neither secure aggregation nor a policy."""
-EXACT: dict[str, Any] = {**FREE, "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
+EXACT: dict[str, Any] = {**FREE, "clips": {"bits": 16, "reach": 1e6}, "patch": {"bits": 16}}
 X, Y = DIGITS.x[:1400], DIGITS.y[:1400]
 PAPER: dict[str, Any] = {**FREE, "validation": (DIGITS.x[1400:], DIGITS.y[1400:]), "holdout": 0, "momentum": 0}
 NOWHERE, BROKER = Path("/nonexistent"), DeviceEndpoint(host="none")
@@ -91,7 +91,8 @@ def test_scaffold_in_tflite_corrects_a_device_toward_the_fleet_step() -> None:
     """With one step on all examples, a corrected device moves as the whole fleet did in the round before."""
     data = {"a": (X[:16], Y[:16]), "b": (X[16:32], Y[16:32])}
     settings: dict[str, Any] = {"data": data, "holdout": 0, "momentum": 0, "learning_rate": 0.003, **EXACT}
-    settings["weight_cap"] = 1
+    # The step is about a ten-thousandth of the weights, so it needs narrow clips.
+    settings |= {"weight_cap": 1, "clips": {"bits": 16, "reach": 0.1}}
     first = run(1, scaffold=True, **settings)
     step = weights(first) - weights(as_run("digits"))
 

@@ -256,7 +256,7 @@ def test_a_lifted_sketch_is_sent_as_the_sketch_and_loses_almost_nothing() -> Non
     assert bytes(apply_patch(ZEROS, LARGE, made.patch)) == made.file
     assert len(made.patch) < 2500
     assert np.mean((read_weights(made.file, LARGE) - step) ** 2) < 0.05
-    assert not made.residual[:60_000].any()
+    assert read_weights(made.file, LARGE) + made.residual == pytest.approx(step, abs=1e-4)
     # After momentum, for example, the step is not a lift.
     step[0] += 1
     other = make_patch(ZEROS, step, LARGE, sketches=sketches, budget=4500)

@@ -26,7 +26,7 @@ async def test_a_reveal_out_of_range_is_rejected(round_: Open) -> None:
     await round_.propose(round_.north)
     limit = round_.ring.limit(6)
     meta = sum(update.meta for update in round_.north.updates.values())
-    values = np.full(round_.plan.train.dimension, limit, dtype=np.int16)
+    values = np.full(round_.plan.train.dimension, limit, dtype=np.int32)
     message = round_.reveal(round_.north, words=encode_body(values, np.asarray(meta), limit=limit))
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.OUT_OF_RANGE)
 

@@ -87,7 +87,7 @@ async def test_wrapped_sum_is_rejected_and_next_plan_has_more_capacity(worlds: A
     world = worlds(rounds=secure_settings(start_when=3))
     await world.join(ScriptedGateway(world.fleet, "h", DEVICES[:3]))
     # The other devices connect after the plan was made for three.
-    gateway = ScriptedGateway(world.fleet, "h", DEVICES)
+    gateway = ScriptedGateway(world.fleet, "h", [f"d{i}" for i in range(33)])
     plan, plan_hash, ring = world.plan()
     assert ring.safe_count < len(gateway.devices)
     said = Contribution(weight=1, examples=1, training_loss=1.0, clipped=(0, 0), log2_rms=(0.0, 0.0))

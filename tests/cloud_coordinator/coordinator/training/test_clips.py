@@ -99,7 +99,7 @@ def test_step_that_rounded_to_zero_gets_all_bits() -> None:
 
 def test_few_fixed_bits_narrow_the_clip_to_what_they_resolve() -> None:
     state = after(step=0.001, bits=4)
-    assert (state.bits, state.clips[0]) == (4, pytest.approx(0.007))
+    assert (state.bits, state.clips[0]) == (4, pytest.approx(0.0028))
 
 
 def test_robust_rule_keeps_the_clip_near_the_typical_update() -> None:

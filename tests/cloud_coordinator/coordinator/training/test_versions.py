@@ -23,7 +23,7 @@ async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, nor
     assert world.manifest().version == manifest.version + 1
     assert step / 200 < world.manifest().metrics["step"] <= step / 100
     assert "largest_step" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2)
     await world.run_round(north, seed=8)
     assert "largest_step" not in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 

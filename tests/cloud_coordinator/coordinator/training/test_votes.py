@@ -43,7 +43,7 @@ SITES = pytest.mark.parametrize("count", [1, 2, 3])
 class Site(ScriptedGateway):
     """Five devices. The last one subtracts the others' words, so that the sum is that of five times ``claim``."""
 
-    claim = HONEST
+    claim, moves = HONEST, True
 
     def train(self, plan: Plan, plan_hash: Digest, ring: Ring, *, seed: int = 0) -> list[Update]:
         honest, count = ring.meta.encode(HONEST), np.uint64(len(self.devices))
@@ -54,7 +54,9 @@ class Site(ScriptedGateway):
                 plan,
                 plan_hash,
                 ring,
-                words=ring.layout.pack(contribution_of(device, ring)[0], lie if device == self.devices[-1] else honest),
+                words=ring.layout.pack(
+                    contribution_of(device, ring)[0] * self.moves, lie if device == self.devices[-1] else honest
+                ),
             )
             for device in self.devices
         ]
@@ -153,6 +155,8 @@ async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_
     make: Make, count: int, claim: dict[str, Any]
 ) -> None:
     honest, fleet = make(count), make(count)
+    for site in honest.sites + fleet.sites:
+        site.moves = False
     await honest.rounds(7)
     await fleet.rounds(7, **claim)
     expected, found = (each.world.plan()[0].train.quantization for each in (honest, fleet))
