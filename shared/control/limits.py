@@ -22,9 +22,10 @@ class Limit(StrEnum):
     DAMPED = "damped"
     ENLARGED = "enlarged"
     PATCH = "patch"
+    RELEASE = "release"
 
 
-_AT_ONCE: Final = (Limit.LARGEST_STEP, Limit.ENLARGED, Limit.PATCH)
+_AT_ONCE: Final = (Limit.LARGEST_STEP, Limit.ENLARGED, Limit.PATCH, Limit.RELEASE)
 """The limits that cause a warning if they applied in the last round."""
 _WARNINGS: Final = {
     Limit.CLIPS: "devices report updates that are too large for the widest clips. A device may have faulty data, or "
@@ -45,6 +46,8 @@ _WARNINGS: Final = {
     "progress. A malicious device can cause this too. To limit the traffic, set aggregation.update_bytes",
     Limit.PATCH: "the patch exceeds its budget even at the coarsest resolution. Raise aggregation.update_bytes, or use "
     "FedAvg as the server optimizer",
+    Limit.RELEASE: "applications do not get the latest versions, because these score worse than a release. If new data "
+    "is the cause, run `fleetfed release promote VERSION`, or raise release.tolerance",
 }
 
 

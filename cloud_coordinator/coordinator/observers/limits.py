@@ -22,10 +22,12 @@ class LimitObserver(Observer):
 
     Attributes:
         history: The last finished rounds, oldest first.
+        releases: The release gate.
     """
 
     history: Sequence[RoundRecord]
     quarantine: QuarantineList
+    releases: Observer
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the limits to the row of a round that made a version."""
@@ -38,11 +40,14 @@ class LimitObserver(Observer):
             found.append(Limit.QUARANTINE)
         for warning in sorted(set(limit_warnings([*self._earlier(), found])) - set(self.warnings())):
             _log.warning("round %d: %s", result.record.number, warning)
+        if any(self.releases.warnings()):
+            found.append(Limit.RELEASE)
         return Findings(report={"limits": [each.value for each in found]} if found else {})
 
     def warnings(self) -> list[str]:
         """Return the warnings about the recent rounds."""
         return limit_warnings(self._earlier())
 
-    def _earlier(self) -> list[Sequence[str]]:
-        return [each.report.get("limits", ()) for each in self.history if each.version]
+    def _earlier(self) -> list[set[str]]:
+        # The release gate has a more precise warning of its own.
+        return [set(each.report.get("limits", ())) - {Limit.RELEASE} for each in self.history if each.version]
