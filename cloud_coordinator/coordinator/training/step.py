@@ -279,7 +279,7 @@ def take_step(
 
 
 def _scaled(vector: Vector, factors: Sequence[float], card: ModelCard) -> Vector:
-    return vector * np.repeat(factors, [slot.size for slot in card.tensors])
+    return np.asarray(vector * np.repeat(factors, [slot.size for slot in card.tensors]))
 
 
 def _optimizer(

@@ -23,7 +23,7 @@ from fleetfed.shared.wire.messages import Quantization, Robust, Training, TrainP
 
 CARD = small_model()[1]
 WITH_VARIANCE = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE))
-WEIGHTS = np.repeat(np.float32([0.5, 0]), [slot.size for slot in CARD.tensors])
+WEIGHTS = np.repeat(np.array([0.5, 0], np.float32), [slot.size for slot in CARD.tensors])
 FIRST = first_clips(WEIGHTS, CARD, ClipConfig())
 REACH = 4 * 0.5 * 0.1
 """The clip for these weights and for devices with a tenth of the weight cap."""
@@ -99,7 +99,7 @@ def test_step_that_rounded_to_zero_gets_all_bits() -> None:
 
 def test_few_fixed_bits_narrow_the_clip_to_what_they_resolve() -> None:
     state = after(step=0.001, bits=4)
-    assert (state.bits, state.clips[0]) == (4, pytest.approx(0.0028))
+    assert (state.bits, state.clips[0]) == pytest.approx((4, 0.0028))
 
 
 def test_robust_rule_keeps_the_clip_near_the_typical_update() -> None:
