@@ -21,7 +21,7 @@ from fleetfed.sdk.comparison.result import Comparison
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
-from fleetfed.shared.control.limits import limit_warnings
+from fleetfed.shared.control.limits import past_warnings
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.data import inputs
 from fleetfed.shared.data.config import DataConfig
@@ -131,8 +131,9 @@ class Run:
 
     @property
     def warnings(self) -> list[str]:
-        """What has limited the updates of the last rounds, each with the setting that lifts it."""
-        return limit_warnings([row["limits"] or () for row in self.history if row["version"]])
+        """What limited the updates in the last call of `simulate` or `Fleet.fit`, with the settings that lift it."""
+        rows = self.history[self.experiment.earlier if self.experiment else 0 :]
+        return past_warnings([row["limits"] or () for row in rows if row["version"]])
 
     @property
     def best(self) -> Run:

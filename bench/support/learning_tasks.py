@@ -140,6 +140,16 @@ def embedding(rng: Generator) -> Task:
     return Task(network(rng, 300, 16, 5), Fit(0.01, adam=True), devices, (tokens, labels), 20)
 
 
+def unused_rows(rng: Generator) -> Task:
+    """Devices relabel 20 of a deployed embedding's 1,000 tokens. The score is the accuracy on all tokens."""
+    tokens, first = 10 * np.eye(1000, dtype=np.float32), network(rng, 1000, 100)
+    labels = activations(first, tokens)[-1].argmax(axis=1)
+    first["0.kernel"][np.arange(1000), labels] += 0.2
+    labels[:20] = rng.integers(0, 100, 20)
+    devices = [(tokens[each], labels[each]) for each in rng.integers(0, 20, (5, 64))]
+    return Task(first, Fit(0.01), devices, (tokens, labels), 10)
+
+
 def fine_tuning(rng: Generator) -> Task:
     """Adapt a model to a slightly different function, with few examples and a small learning rate."""
     first = network(rng, 32, 32, 8)
@@ -168,5 +178,6 @@ TASKS: Final[dict[str, Callable[[Generator], Task]]] = {
     "unscaled": unscaled,
     "autoencoder": autoencoder,
     "embedding": embedding,
+    "unused_rows": unused_rows,
     "fine_tuning": fine_tuning,
 }

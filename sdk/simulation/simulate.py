@@ -34,6 +34,7 @@ from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
 from fleetfed.shared.config import build, merge
+from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.data.sources import name_classes
@@ -230,9 +231,11 @@ def simulate(
         )
         plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
         stack.enter_context(reported)
-        warned = set(start.warnings)
+        warned, limited = set[str](), list[tuple[str, ...]]()
         for row in _rows(simulated, plans, first=len(start.history)):
-            for warning in sorted(set(simulated.server.run.warnings) - warned):
+            if row["version"]:
+                limited.append(row["limits"])
+            for warning in sorted(set(limit_warnings(limited)) - warned):
                 warned.add(warning)
                 warnings.warn(f"round {row['round']}: {warning}", stacklevel=2)
             if progress:

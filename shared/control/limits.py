@@ -39,7 +39,7 @@ _WARNINGS: Final = {
     Limit.QUARANTINE: "devices were quarantined automatically, so their data is not learned. If they are honest, run "
     "`fleetfed fleet unquarantine DEVICE`, and raise clips.reach or set quarantine_strikes = 0",
     Limit.LARGEST_STEP: "the step was scaled down to fit the policy's largest_step. If this recurs, lower the learning "
-    "rate, standardize the data, or raise largest_step",
+    "rate, standardize the data, or raise largest_step in the policy",
     Limit.DAMPED: "steps are damped, because the sketch's noise would outweigh their progress. To learn at full speed, "
     "raise or remove aggregation.update_bytes",
     Limit.ENLARGED: "updates are larger than the default budget, because the sums show that a smaller sketch costs "
@@ -63,3 +63,9 @@ def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
         for limit, warning in _WARNINGS.items()
         if sum(limit in each for each in recent) >= _LASTING or (limit in _AT_ONCE and limit in last)
     ]
+
+
+def past_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
+    """Return every warning that `limit_warnings` gave after any of these rounds, once."""
+    windows = (rounds[max(end - _WINDOW, 0) : end] for end, last in enumerate(rounds, start=1) if last)
+    return list(dict.fromkeys(warning for window in windows for warning in limit_warnings(window)))

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
 import pytest
 from numpy.random import default_rng
+from safetensors.numpy import load
 
 from bench.learning.control import control, fleet, learns_less
 from bench.support.fedavg import Examples, Fit, Weights
@@ -65,6 +67,18 @@ def test_sketch_whose_noise_costs_progress_grows_and_says_so() -> None:
     assert not learns_less(task, score, [exact])
     assert run.history[0]["bytes_up"] / 5 <= 40_000 < run.history[-1]["bytes_up"] / 5
     assert ["set aggregation.update_bytes" in each for each in run.warnings] == [True]
+
+
+def test_embedding_rows_that_no_device_trains_keep_their_values() -> None:
+    task = task_of("unused_rows", 6)
+    moved = load(fleet(task)[1].model)["0.kernel"] - task.first["0.kernel"]
+    assert np.linalg.norm(moved[20:]) < 0.1 * np.linalg.norm(moved[:20])
+
+
+def test_run_remembers_a_limit_of_its_early_rounds() -> None:
+    run = fleet(task_of("regression", 15), policy={"largest_step": 0.03})[1]
+    assert not any(row["limits"] for row in run.history[-5:])
+    assert "largest_step" in str(run.warnings)
 
 
 def test_explicit_update_bytes_are_never_exceeded_and_the_damped_steps_learn() -> None:

@@ -55,11 +55,17 @@ class Undone:
     Attributes:
         estimate, precision: The weighted mean of the recent measurements, and the inverse of its variance.
         assumed: The fraction for which sketches are sized. It is 0 until their noise has cost progress.
+        sparse: The tensors of which devices change only a small part. They are sized for the fraction 1.
     """
 
     estimate: float = 0.0
     precision: Annotated[float, Range(0.0, 1e30)] = 0.0
     assumed: Annotated[float, Range(0.0, 1.0)] = 0.0
+    sparse: Annotated[tuple[int, ...], Length(0, limits.MAX_TENSORS)] = ()
+
+    def of(self, tensor: int) -> float:
+        """Return the fraction for which a tensor's sketch is sized."""
+        return 1.0 if tensor in self.sparse else self.assumed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

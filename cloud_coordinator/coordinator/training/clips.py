@@ -2,7 +2,7 @@
 
 The two answer different questions (docs/adr/0005). The clip must hold the largest honest update, which may come from
 one device in a fleet that has converged. So it follows the size of the weights. A level must resolve the fleet's step.
-So the bit width follows the last step. A clip that is too wide then costs bits, and not accuracy.
+So the bit width follows the last step. A wide clip then costs no accuracy, as long as 16 bits are enough.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
 _LEAST_SCALE: Final = 0.02
 """The smallest assumed rms of weights. A model that starts near zero does not stay there."""
+_PEAK: Final = 8.0
+"""The largest weight of a dense tensor, as a multiple of its rms."""
 _FIRST_CLIP: Final = 0.2
 """The smallest first clip. At 16 bits, it still resolves two batches of Adam at a learning rate of 0.0001."""
 _FIRST_OF_STATISTICS: Final = 4.0
 _TYPICAL: Final = 16.0
 """The smallest clip, as a multiple of a typical update's rms."""
-_CLIPPED: Final = 0.002
-"""The fraction of one device's tensor that may be clipped before the clip doubles."""
 _DECAY: Final = 0.9
 _MOST_GROWTH: Final = 8.0
 """The factor by which reports, which may be false, can raise a clip above ``reach``."""
@@ -99,7 +99,7 @@ def next_clips(
     resolved = share * math.sqrt(meta.count) * np.array([rms(each) for each in np.split(mean, np.cumsum(sizes)[:-1])])
     wanted, ceiling = _TYPICAL * typical, _MOST_GROWTH * reach
     if train.robust is Robust.NONE:
-        grown = before * np.where(np.array(meta.clipped) * meta.count > _CLIPPED, 2.0, _DECAY * state.measured)
+        grown = before * np.where(np.array(meta.clipped) > 0, 2.0, _DECAY * state.measured)
         floor = np.minimum(reach, _LEVEL * resolved * levels(config.bits)) if config.bits else reach
         wanted = np.maximum.reduce([wanted, floor, grown])
     else:
@@ -119,8 +119,9 @@ def next_clips(
 
 
 def _scales(weights: Weights, card: ModelCard) -> Vector:
-    """Return the rms of each tensor. Biases start at zero, so a vector gets at least the median of the kernels."""
-    own = np.array([max(rms(weights[span]), _LEAST_SCALE) for span in card.table.splits()])
+    """Return the rms of each tensor, or more for a sparse one. Biases start at zero, so they follow the kernels."""
+    tensors = (weights[span] for span in card.table.splits())
+    own = np.array([max(rms(each), float(np.abs(each).max()) / _PEAK, _LEAST_SCALE) for each in tensors])
     is_kernel = np.array([len(slot.shape) > 1 for slot in card.tensors])
     return np.where(is_kernel, own, np.maximum(own, np.median(own[is_kernel]))) if is_kernel.any() else own
 

@@ -13,7 +13,7 @@ from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
 _TRUNCATED: Final = 0.1
 """The clipped fraction of one device's tensor that changes its update noticeably."""
-_UNEQUAL: Final = 1.02
+_UNEQUAL: Final = 1.003
 """The ratio of two means from which they differ by more than rounding."""
 
 
@@ -40,4 +40,4 @@ def _caps_weights(train: TrainPurpose, meta: MetaSum) -> bool:
     # A cap of 1 is the choice of equal weights. Equal devices above the cap lose nothing either, and only for them is
     # the geometric mean of the work as large as the product of the arithmetic means.
     unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL * meta.work
-    return cap > 1 and unequal and meta.examples / epochs > max(_UNEQUAL * meta.weight, meta.weight + cap / 2)
+    return cap > 1 and unequal and meta.examples / epochs > meta.weight + cap / 4

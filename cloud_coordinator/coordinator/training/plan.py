@@ -118,7 +118,7 @@ def training_purpose(
         sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch:
             most = choose_slots(card, budget=_LARGEST, lane_bits=quantization.lane_bits, meta_words=words, live=live)
-            sketch = tuple(map(min, enlarge(sketch, card, base.clips.undone.assumed), most))
+            sketch = tuple(map(min, enlarge(sketch, card, base.clips.undone), most))
     return TrainPurpose(
         model_version=base.version,
         model_sha256=base.sha256,

@@ -10,11 +10,14 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
+
+import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Undone
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
-from fleetfed.shared.aggregate.lanes import WORD_BITS
+from fleetfed.shared.aggregate.lanes import WORD_BITS, Values
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.patch.delta import Weights, rms
@@ -26,6 +29,10 @@ _NOTICEABLE: Final = 0.01
 """The fraction from which even a low load costs progress. Classifiers stay below it, and regressions reach 1."""
 _SURE: Final = 3.0
 """The standard errors by which a measurement must pass a threshold."""
+_EMPTY: Final = 0.4
+"""The fraction of empty slots from which a tensor is sparse."""
+_RESOLVED: Final = 3.0
+"""The rms of the other slots, in levels, from which rounding does not explain the empty ones."""
 _MEMORY: Final = 0.7
 """The weight that earlier measurements keep in each round."""
 
@@ -69,11 +76,10 @@ def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: in
     return slots(max(too_large - 1, 0))
 
 
-def enlarge(slots: Sequence[int], card: ModelCard, undone: float) -> tuple[int, ...]:
+def enlarge(slots: Sequence[int], card: ModelCard, undone: Undone) -> tuple[int, ...]:
     """Return at least these slots, and enough for a harmless load if devices undo the fraction ``undone``."""
-    share = min(undone / _WANTED_LOAD, 1.0)
     return tuple(
-        count if i in card.statistics else max(count, math.ceil(share * slot.size))
+        count if i in card.statistics else max(count, math.ceil(min(undone.of(i) / _WANTED_LOAD, 1) * slot.size))
         for i, (slot, count) in enumerate(zip(card.tensors, slots, strict=True))
     )
 
@@ -110,12 +116,30 @@ def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence
         assumed = min(estimate, 1.0)
     elif estimate < assumed / 2:
         assumed /= 2
-    return Undone(estimate=estimate, precision=precision, assumed=assumed)
+    return replace(before, estimate=estimate, precision=precision, assumed=assumed)
 
 
-def damping(slots: Sequence[int], card: ModelCard, undone: float) -> list[float]:
+def find_sparse(before: Undone, total: Values, slots: Sequence[int], card: ModelCard) -> Undone:
+    """Mark the tensors of which the fleet changes only a small part, such as a few rows of an embedding.
+
+    A sketch spreads their step over weights that nobody trains. That noise is never undone, so it accumulates.
+
+    Args:
+        before, slots, card: As in `measure_undone`.
+        total: The sum of the updates, integers of shape (sum of slots,).
+    """
+    sparse = []
+    for i, (values, ratio) in enumerate(zip(np.split(total, np.cumsum(slots)[:-1]), _ratios(slots, card), strict=True)):
+        used = values[values != 0].astype(np.float64)
+        is_new = ratio >= 2 and used.size > 0 and rms(used) > _RESOLVED
+        if used.size < (1 - _EMPTY) * values.size and (is_new or i in before.sparse):
+            sparse.append(i)
+    return replace(before, sparse=tuple(sparse))
+
+
+def damping(slots: Sequence[int], card: ModelCard, undone: Undone) -> list[float]:
     """Return the factor by which each tensor's step must shrink so that its noise does not outweigh its progress."""
-    return [1 / max((ratio - 1) * undone, 1.0) for ratio in _ratios(slots, card)]
+    return [1 / max((ratio - 1) * undone.of(i), 1.0) for i, ratio in enumerate(_ratios(slots, card))]
 
 
 def _ratios(slots: Sequence[int], card: ModelCard) -> list[float]:

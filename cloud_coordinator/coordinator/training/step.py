@@ -25,7 +25,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.clips import next_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
-from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, measure_undone
+from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_undone
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
@@ -220,9 +220,11 @@ def take_step(
         # Under differential privacy, devices report nothing, and the grid and the sketch follow from the noise.
         adapts = plan.privacy is None
         if adapts and (slots := plan.train.sketch):
+            undone = find_sparse(clips.undone, usable.values, slots, card)
             if state.residual is not None:
-                clips = replace(clips, undone=measure_undone(clips.undone, vector, state.residual, slots, card))
-            factors = damping(slots, card, clips.undone.assumed if clips.measured else _FIRST_UNDONE)
+                undone = measure_undone(undone, vector, state.residual, slots, card)
+            clips = replace(clips, undone=undone)
+            factors = damping(slots, card, undone if clips.measured else replace(undone, assumed=_FIRST_UNDONE))
             vector, damped = _scaled(vector, factors, card), clips.measured and min(factors) < 1
         name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.

@@ -78,7 +78,7 @@ def test_converged_fleet_keeps_clips_that_hold_a_large_update() -> None:
 def test_one_clipped_device_doubles_the_clip_up_to_a_ceiling_and_it_decays_afterwards() -> None:
     states = [after()]
     for _ in range(5):
-        states.append(after(states[-1], clipped=0.01))
+        states.append(after(states[-1], clipped=1e-6))
     assert [each.clips[0] / REACH for each in states] == pytest.approx([1, 2, 4, 8, 8, 8])
     assert (states[2].at_ceiling, states[-1].at_ceiling) == (False, True)
     for _ in range(20):

@@ -64,7 +64,7 @@ def undone_after(state: Undone, fraction: float, rounds: int) -> Undone:
     budget = choose_slots(CARD, budget=40_000, lane_bits=10, meta_words=META, live=False)
     for _ in range(rounds):
         error, step = rng.standard_normal((2, CARD.parameters), np.float32) * np.array([[0.2], [1]], np.float32)
-        state = measure_undone(state, step + fraction * error, error, enlarge(budget, CARD, state.assumed), CARD)
+        state = measure_undone(state, step + fraction * error, error, enlarge(budget, CARD, state), CARD)
     return state
 
 
