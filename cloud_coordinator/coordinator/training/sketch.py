@@ -137,9 +137,12 @@ def find_sparse(before: Undone, total: Values, slots: Sequence[int], card: Model
     return replace(before, sparse=tuple(sparse))
 
 
-def damping(slots: Sequence[int], card: ModelCard, undone: Undone) -> list[float]:
-    """Return the factor by which each tensor's step must shrink so that its noise does not outweigh its progress."""
-    return [1 / max((ratio - 1) * undone.of(i), 1.0) for i, ratio in enumerate(_ratios(slots, card))]
+def damping(slots: Sequence[int], card: ModelCard, undone: Undone) -> float:
+    """Return the factor by which the step must shrink so that no tensor's noise outweighs its progress.
+
+    All tensors share it. Otherwise the whole ones would take over what a damped one should have learned.
+    """
+    return 1 / max(1.0, *((ratio - 1) * undone.of(i) for i, ratio in enumerate(_ratios(slots, card))))
 
 
 def _ratios(slots: Sequence[int], card: ModelCard) -> list[float]:

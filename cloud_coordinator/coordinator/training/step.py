@@ -224,8 +224,8 @@ def take_step(
             if state.residual is not None:
                 undone = measure_undone(undone, vector, state.residual, slots, card)
             clips = replace(clips, undone=undone)
-            factors = damping(slots, card, undone if clips.measured else replace(undone, assumed=_FIRST_UNDONE))
-            vector, damped = _scaled(vector, factors, card), clips.measured and min(factors) < 1
+            factor = damping(slots, card, undone if clips.measured else replace(undone, assumed=_FIRST_UNDONE))
+            vector, damped = _scaled(vector, factor, card), clips.measured and factor < 1
         name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
@@ -244,8 +244,7 @@ def take_step(
         # The bound applies to the patched file, so rounding may need another pass.
         while (moved := step_rms(base, patched.file, card.table, card.statistics)) > largest > 0:
             scale *= _MARGIN * largest / moved
-            factors = [1.0 if i in card.statistics else scale for i in range(len(card.tensors))]
-            patched = patch(base, _scaled(step, factors, card), card.table)
+            patched = patch(base, _scaled(step, scale, card), card.table)
         if not math.isfinite(moved):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")
         if adapts:
@@ -280,7 +279,9 @@ def take_step(
     )
 
 
-def _scaled(vector: Vector, factors: Sequence[float], card: ModelCard) -> Vector:
+def _scaled(vector: Vector, factor: float, card: ModelCard) -> Vector:
+    """Scale all but the moving statistics."""
+    factors = [1.0 if i in card.statistics else factor for i in range(len(card.tensors))]
     return np.asarray(vector * np.repeat(factors, [slot.size for slot in card.tensors]))
 
 
