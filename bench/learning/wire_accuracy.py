@@ -4,7 +4,7 @@ These tasks train TFLite models on real data. The control is the float32 FedAvg 
 weight cap. Both arms start from the same model, select the same devices and see the same batches. Sizes are those of
 the largest round and exclude headers and signatures. The score is the mean over the last rounds.
 
-    python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 7 minutes per arm and seed on one core
+    python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 12 minutes per arm and seed on one core
     python -m bench.learning.wire_accuracy wearables --data hmp.npz
     python -m bench.learning.wire_accuracy lstm --data hmp.npz             # lstm and regression need TensorFlow
     python -m bench.learning.wire_accuracy shards --budgets 2000 4000      # also with these values of update_bytes
