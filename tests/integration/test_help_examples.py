@@ -50,7 +50,7 @@ CIRCUMSTANCES = re.compile(
             "access the right TPM|tpm2-tools",
             # The state of this fleet.
             "fewer updates than minimum_cohort|no metrics for site 'north'",
-            "in use by another process|the check would disconnect it|there is no fleet yet",
+            "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
             "no trust metadata is staged|no revocation list",
@@ -96,6 +96,7 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
         (config,) = fleet.directory.role(name).glob("*.toml")
         text = config.read_text().replace('"state"', f'"{config.parent}/state"')
         (root / config.name).write_text(text.replace('"../', f'"{fleet.directory.path}/'))
+    shutil.copy(fleet.directory.role(BROKER) / "acl", root)
     for directory in ("models", "recordings", "etc/fleetfed"):
         (root / directory).mkdir(parents=True)
     data = digits().take(np.arange(200))

@@ -55,7 +55,8 @@ async def lose_gateway_and_broker(fleet: LocalFleet) -> None:
     (gateway,) = (each.id for each in fleet.tree.gateways)
     for name in (gateway, BROKER):
         await fleet.kill(name)
-        shutil.rmtree(fleet.directory.role(name) / "state")
+    shutil.rmtree(fleet.directory.role(gateway) / "state")
+    fleet.forget_broker_state()
     for name in (BROKER, gateway):
         await fleet.start_again(name)
 

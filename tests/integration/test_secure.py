@@ -37,8 +37,12 @@ async def models(path: Path, rounds: dict[str, Any] = SECURE, **shape: Any) -> l
             fact = await fleet.finished(number)
             assert (fact["outcome"], fact["contributors"]) == ("committed", DEVICES)
             digests.append(await fleet.held_by_all(number + 1))
-        sizes = {row["update_bytes"] for name in fleet.devices for row in fleet.directory.status(name)["rounds"]}
-        assert (len(sizes) == 1) is (rounds is not LEARNING), "masked updates, and only they, have one length"
+        sizes = {
+            (row["round"], row["update_bytes"])
+            for name in fleet.devices
+            for row in fleet.directory.status(name)["rounds"]
+        }
+        assert (len(sizes) == 2) is (rounds is not LEARNING), "masked updates, and only they, have one length per round"
     return digests
 
 
