@@ -16,7 +16,7 @@ pytestmark = pytest.mark.tensorflow
 EXACT: dict[str, Any] = {
     "mode": "plain",
     "weight_cap": 1,
-    "clips": {"bits": 16, "first_bits": 16},
+    "clips": {"bits": 16, "reach": 0.1},
     "patch": {"bits": 16},
 }
 X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
