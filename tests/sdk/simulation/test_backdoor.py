@@ -54,6 +54,7 @@ def test_one_device_in_eight_plants_a_backdoor_under_default_settings(attack: bo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("robust", ["none", "trimmed_mean", "median"])
+@pytest.mark.filterwarnings("ignore:round .* (robust rule clips|as outliers|widest clips)")
 def test_one_stolen_gateway_of_five_plants_a_backdoor_only_without_a_robust_rule(robust: str) -> None:
     """The attacker replaces all updates of its site. That covers the whole range that the coordinator allows a sum."""
     digits = datasets.digits()

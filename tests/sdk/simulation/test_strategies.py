@@ -178,6 +178,7 @@ def beside_hostile_devices(rule: str) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean"])
+@pytest.mark.filterwarnings("ignore:round .* (robust rule clips|as outliers|widest clips)")
 def test_robust_rules_learn_despite_byzantine_devices(rule: str) -> None:
     """Blanchard et al. 2017, section 6: 20 devices with even data; here a fifth of them send Gaussian noise."""
     assert beside_hostile_devices("none") < 0.3 < 0.6 < beside_hostile_devices(rule)
