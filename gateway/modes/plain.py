@@ -2,7 +2,7 @@
 
 It also leaves out updates with a far larger norm than the others of their site. Norms are compared per weight, since a
 device with ten times the examples may move the model further. An update is left out if its norm is five times the
-median of the others, and also fills a good part of the round's grid, whose scale follows from earlier rounds.
+median of the others, and also fills a good part of the round's grid, which by default follows the model's weights.
 So no device is left out because all others have converged, or because all updates grow with the learning rate. A device
 with much more data than the others lowers its own weight until its update is small enough
 (`fleetfed.device.training.weighting`), so the gateway does not have to trust the work that a device reports.

@@ -25,7 +25,7 @@ _CHUNK: Final = 1 << 15
 """Coordinates per step: three scratch vectors of this length are all that quantizing needs beyond its results."""
 
 HARMLESS_FILL: Final = 0.25
-"""An update shorter than this part of the grid's longest one is never an outlier; usual updates fill a fifteenth."""
+"""An update shorter than this part of the grid's longest one is never an outlier."""
 
 _LEAST_RMS: Final = 1 / 8
 _LEAST_CLIP: Final = float(np.float32(1e-30))

@@ -1,4 +1,4 @@
-"""What can make a round differ from FedAvg, and the warning once that lasts. Pure."""
+"""Name the limits that make a round differ from FedAvg, and warn about those that last. Pure."""
 
 from __future__ import annotations
 
@@ -53,6 +53,8 @@ _WARNINGS: Final = {
 
 def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     """Return a warning, with the setting that lifts it, for each limit that applied in three of the last five rounds.
+
+    For the limits in `_AT_ONCE`, the last round is enough.
 
     Args:
         rounds: The ``limits`` of each round that made a version, oldest first.

@@ -4,8 +4,8 @@ The same inputs give the same bytes in every process, so a crash during a step c
 all randomness comes from a key. Floating point is elementwise float64 in a fixed order. Under differential privacy the
 noise is added first, and no other code here sees the sum without it.
 
-``mean -> server optimizer -> step -> patch (with error feedback) -> file``. The next version is *defined* as the base
-with the patch applied, which is what every device will hold.
+``mean -> damping -> server optimizer -> patch (with error feedback) -> file``. The next version is *defined* as the
+base with the patch applied, which is what every device will hold.
 """
 
 from __future__ import annotations
