@@ -7,6 +7,7 @@ because devices have charged it to their own.
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final
@@ -18,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfi
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
+from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, FleetFedError
@@ -99,7 +101,9 @@ class PrivacyBudget:
         if budget := rounds.aggregation.update_budget(card.parameters):
             # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
             lane_bits = plan.train.quantization.lane_bits
-            sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=PRIVATE_WORDS, live=False)
+            counts = 0 if plan.counts is None or rounds.aggregation.sizes_sketch else plan.counts.size
+            words = PRIVATE_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
+            sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=words, live=False)
             plan = self._with_noise(plan.with_train(sketch=sketch), config)
         assert plan.privacy is not None
         self._check(plan, plan.privacy, config.epsilon)

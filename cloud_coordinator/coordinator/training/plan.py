@@ -6,6 +6,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final, Protocol
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
@@ -14,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analyt
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
+from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.data.class_weights import class_weights
@@ -115,10 +117,12 @@ def training_purpose(
         quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
-        sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
+        slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch:
-            most = choose_slots(card, budget=_LARGEST, lane_bits=quantization.lane_bits, meta_words=words, live=live)
-            sketch = tuple(map(min, enlarge(sketch, card, base.clips.undone), most))
+            sketch = tuple(map(min, enlarge(slots(budget=budget), card, base.clips.undone), slots(budget=_LARGEST)))
+        else:
+            counts = count_words(analytics.counts) if analytics else 0
+            sketch = slots(budget=budget, meta_words=words + counts, strict=True)
     return TrainPurpose(
         model_version=base.version,
         model_sha256=base.sha256,

@@ -37,7 +37,9 @@ _MEMORY: Final = 0.7
 """The weight that earlier measurements keep in each round."""
 
 
-def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: int, live: bool) -> tuple[int, ...]:
+def choose_slots(
+    card: ModelCard, *, budget: int, lane_bits: int, meta_words: int, live: bool, strict: bool = False
+) -> tuple[int, ...]:
     """Return the number of slots of each tensor's sketch.
 
     Every layer gets the same number of slots, unless it needs fewer. So small layers are sent whole, and the largest
@@ -49,21 +51,25 @@ def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: in
         lane_bits: The lane width of the plan.
         meta_words: The number of meta words of the plan.
         live: Whether the round updates moving statistics. They are then sent whole, because noise could make a variance
-            negative. If they need more than half of the budget, the body exceeds it.
+            negative.
+        strict: Whether the budget is a hard limit. Otherwise, live statistics count for at most half of it.
 
     Raises:
-        ConfigError: The budget has no room for one slot per tensor.
+        ConfigError: The budget has no room for one slot per tensor, or is strict and has none for the statistics.
     """
     lanes, fixed = WORD_BITS // lane_bits, body_size(meta_words + 1)
     room = (budget - fixed) // 8 * lanes
-    if room < len(card.tensors):
-        needed = fixed + 8 * math.ceil(len(card.tensors) / lanes)
+    statistics = {i: card.tensors[i].size if live else 1 for i in card.statistics}
+    fewest = sum(statistics.get(i, 1) if strict else 1 for i in range(len(card.tensors)))
+    if room < fewest:
+        needed = fixed + 8 * math.ceil(fewest / lanes)
+        freeze = " With statistics_rounds = 0, moving statistics need no room." if fewest > len(card.tensors) else ""
         raise ConfigError(
             f"update_bytes = {budget} is too small for {card.name}, which needs at least {needed} bytes. Raise "
-            "aggregation.update_bytes, or remove it to use the default."
+            f"aggregation.update_bytes, or remove it to use the default.{freeze}"
         )
-    statistics = {i: card.tensors[i].size if live else 1 for i in card.statistics}
-    room = max(room, sum(statistics.values()) + room // 2) if live else room
+    if live and not strict:
+        room = max(room, sum(statistics.values()) + room // 2)
     layers = card.table.layer_sizes()
 
     def slots(share: int) -> tuple[int, ...]:

@@ -45,9 +45,14 @@ def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> 
     assert set(ALL) < set(found.to_pandas())
 
 
-@pytest.mark.parametrize("settings", [{}, {"update_bytes": 2000}])
-def test_metrics_add_only_count_bytes_and_do_not_change_the_model(settings: dict[str, Any]) -> None:
-    without, counted = run(**settings), run(metrics=["recall"], **settings)
+@pytest.mark.parametrize("settings", [{}, {"privacy": {"epsilon": 50}}])
+def test_explicit_update_bytes_include_the_counts(settings: dict[str, Any]) -> None:
+    counted = run(metrics=["recall"], update_bytes=3000, **settings)
+    assert all(2800 < row["bytes_up"] / len(PARTS) <= 3000 for row in counted.history)
+
+
+def test_metrics_add_only_count_bytes_and_do_not_change_the_model() -> None:
+    without, counted = run(), run(metrics=["recall"])
     assert without.sha256 == counted.sha256
     assert counted.history[0]["bytes_up"] - without.history[0]["bytes_up"] == len(PARTS) * 8 * (3 + 100)
     assert "holdout_recall" not in without.history[0]

@@ -17,11 +17,15 @@ from fleetfed.shared.model.card import ModelCard, TensorKind
 from fleetfed.shared.secure.masking import body_size
 
 CARD = zoo.load("fedkeeper_cnn", 1).card
+KINDS = tuple(TensorKind.VARIANCE if slot.name == "hidden/bias" else TensorKind.TRAINED for slot in CARD.tensors)
+NORMALIZED = replace(CARD, kinds=KINDS)
 META = 38
 
 
-def slots_of(budget: int, *, lane_bits: int = 8, card: ModelCard = CARD, live: bool = False) -> dict[str, int]:
-    slots = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=META, live=live)
+def slots_of(
+    budget: int, *, lane_bits: int = 8, card: ModelCard = CARD, live: bool = False, strict: bool = False
+) -> dict[str, int]:
+    slots = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=META, live=live, strict=strict)
     return {slot.name: count for slot, count in zip(card.tensors, slots, strict=True)}
 
 
@@ -44,12 +48,18 @@ def test_model_within_the_budget_is_sent_in_full() -> None:
 
 
 def test_statistics_are_sent_in_full_until_frozen_then_use_one_slot() -> None:
-    kinds = tuple(TensorKind.VARIANCE if slot.name == "hidden/bias" else TensorKind.TRAINED for slot in CARD.tensors)
-    card = replace(CARD, kinds=kinds)
-    assert slots_of(800, card=card)["hidden/bias"] == 1
-    live = slots_of(800, card=card, live=True)
+    assert slots_of(800, card=NORMALIZED)["hidden/bias"] == 1
+    live = slots_of(800, card=NORMALIZED, live=True)
     assert live["hidden/bias"] == 512
     assert live["conv2/kernel"] > 10
+
+
+def test_strict_budget_holds_the_live_statistics_or_is_rejected() -> None:
+    slots = slots_of(1000, card=NORMALIZED, live=True, strict=True)
+    assert slots["hidden/bias"] == 512
+    assert body_size(LaneLayout(sum(slots.values()), 8, META, checksum=True).n_words) <= 1000
+    with pytest.raises(ConfigError, match=r"at least 856 bytes.*statistics_rounds = 0"):
+        slots_of(800, card=NORMALIZED, live=True, strict=True)
 
 
 def test_too_small_budget_error_reports_the_minimum() -> None:
