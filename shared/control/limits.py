@@ -16,6 +16,7 @@ class Limit(StrEnum):
     CLIPS = "clips"
     ROBUST = "robust"
     WEIGHT_CAP = "weight_cap"
+    TOTAL_WEIGHT = "total_weight"
     OUTLIERS = "outliers"
     QUARANTINE = "quarantine"
     LARGEST_STEP = "largest_step"
@@ -34,6 +35,9 @@ _WARNINGS: Final = {
     "have seen, set aggregation.robust = 'none'",
     Limit.WEIGHT_CAP: "some devices have more examples than count toward their weight. To weight them as FedAvg does, "
     "raise aggregation.weight_cap and the policy's weight_cap",
+    Limit.TOTAL_WEIGHT: "the total weight that devices report has jumped, or exceeds their examples. It scales the "
+    "step and the clips. If the amount of data has not changed, a device sends false reports. To bound their effect, "
+    "lower aggregation.weight_cap",
     Limit.OUTLIERS: "gateways leave out updates as outliers. If these are honest, raise clips.reach, and keep "
     "aggregation.robust = 'none'",
     Limit.QUARANTINE: "devices were quarantined automatically, so their data is not learned. If they are honest, run "

@@ -77,6 +77,7 @@ class ClipState:
         clips: The clip of each tensor, as float32.
         work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
             device with much data is not an outlier there either.
+        weight: The usual weight of one update, or 0 before the first round.
         measured: Whether these values come from a round. Otherwise they are guesses.
         at_ceiling: Whether the devices' reports asked for a wider clip than the configuration allows.
         undone: How much a sketch's noise matters.
@@ -85,6 +86,7 @@ class ClipState:
     bits: Annotated[int, Range(2, 16)]
     clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     work: Annotated[float, Range(0.0, 1e30)] = 100.0
+    weight: Annotated[float, Range(0.0, 1e30)] = 0.0
     measured: bool = False
     at_ceiling: bool = False
     undone: Undone = field(default_factory=Undone)

@@ -42,6 +42,10 @@ _MOST_OF_STATISTICS: Final = 64.0
 _LEVEL: Final = 0.4
 """The coarsest level, relative to one device's part of the step. Rounding then adds 3 % of the step's energy."""
 _FEWEST_BITS: Final = 4
+_WEIGHT_JUMP: Final = 4.0
+"""The factor between a round's mean weight and the usual one from which it is suspect."""
+_WEIGHT_DRIFT: Final = 1.25
+"""The largest factor by which the usual weight changes in one round, so that a jump stays visible."""
 
 
 def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipState:
@@ -91,7 +95,8 @@ def next_clips(
         config: The clip configuration.
     """
     # Devices scale their deltas by weight / weight_cap.
-    share = meta.weight / meta.count / train.quantization.weight_cap
+    weight = meta.weight / meta.count
+    share, usual = weight / train.quantization.weight_cap, state.weight or weight
     before, reach = np.array(state.clips), config.reach * share * _scales(weights, card)
     typical = np.exp2([follow(total, [each.log2_rms[i] for each in votes]) for i, total in enumerate(meta.log2_rms)])
     # Rounding errors are independent, so their sum grows with the root of the number of devices.
@@ -113,9 +118,19 @@ def next_clips(
         bits=config.bits or _bits(clips, _LEVEL * resolved, sizes * trained),
         clips=_bounded(clips),
         work=2.0 ** follow(math.log2(meta.work), [math.log2(each.work) for each in votes]),
+        weight=min(max(weight, usual / _WEIGHT_DRIFT), usual * _WEIGHT_DRIFT),
         measured=True,
         at_ceiling=bool((trained & (wanted > ceiling)).any()),
     )
+
+
+def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
+    """Return whether a round's total weight has jumped, or far exceeds the number of examples.
+
+    It scales the step and the next clips, and under a mask one device can forge it.
+    """
+    jump = meta.weight / meta.count / state.weight if state.weight else 1.0
+    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _WEIGHT_JUMP
 
 
 def _scales(weights: Weights, card: ModelCard) -> Vector:

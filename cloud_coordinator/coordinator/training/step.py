@@ -22,7 +22,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, OptimizerConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.clips import next_clips
+from fleetfed.cloud_coordinator.coordinator.training.clips import has_suspect_weight, next_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
 from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_undone
@@ -268,6 +268,7 @@ def take_step(
         Limit.DAMPED: damped,
         Limit.PATCH: not config.patch.bits and len(patched.patch) > budget > 0,
         Limit.CLIPS: adapts and clips.at_ceiling,
+        Limit.TOTAL_WEIGHT: adapts and plan.secure is not None and has_suspect_weight(clips, meta),
     }
     return Step(
         patched=patched,

@@ -45,7 +45,7 @@ def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> 
     assert set(ALL) < set(found.to_pandas())
 
 
-@pytest.mark.parametrize("settings", [{}, {"privacy": {"epsilon": 50}}])
+@pytest.mark.parametrize("settings", [{}, {"privacy": {"epsilon": 1000}}])
 def test_explicit_update_bytes_include_the_counts(settings: dict[str, Any]) -> None:
     counted = run(metrics=["recall"], update_bytes=3000, **settings)
     assert all(2800 < row["bytes_up"] / len(PARTS) <= 3000 for row in counted.history)

@@ -166,6 +166,43 @@ async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_
     assert "clips.reach" not in await honest.warnings()
 
 
+@pytest.mark.parametrize(
+    ("honest_rounds", "claim", "warns"),
+    [
+        (2, {"weight": 100, "examples": 100}, True),
+        (2, {"weight": 1, "examples": 1}, True),
+        (0, {"weight": 100}, True),
+        (2, {"weight": 30, "examples": 30}, False),
+    ],
+)
+async def test_total_weight_of_a_single_sum_causes_a_warning_if_it_jumps_or_exceeds_the_examples(
+    make: Make, honest_rounds: int, claim: dict[str, Any], warns: bool
+) -> None:
+    fleet = make(1)
+    await fleet.rounds(honest_rounds)
+    await fleet.rounds(3, **claim)
+    assert ("the total weight" in await fleet.warnings()) == warns
+
+
+@SITES
+async def test_new_data_that_lowers_the_score_of_one_site_blocks_no_release(make: Make, count: int) -> None:
+    fleet = make(count)
+    await fleet.rounds(2)
+    await fleet.rounds(4, holdout_score=0.8)
+    assert named(fleet.world) == [6]
+
+
+async def test_blocked_releases_are_listed_as_a_limit_until_the_new_data_is_learned(make: Make) -> None:
+    fleet = make(1, minimum_sums=1)
+    await fleet.rounds(2)
+    await fleet.rounds(4, holdout_score=0.85)
+    assert "release" in fleet.world.coordinator.history[-1].report["limits"]
+    assert "release.tolerance" in await fleet.warnings()
+    await fleet.rounds(1, holdout_score=0.895)
+    assert named(fleet.world) == [7]
+    assert "release.tolerance" not in await fleet.warnings()
+
+
 async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:
     fleet = make(3)
     await fleet.rounds(1)
