@@ -268,7 +268,7 @@ def take_step(
         Limit.DAMPED: damped,
         Limit.PATCH: not config.patch.bits and len(patched.patch) > budget > 0,
         Limit.CLIPS: adapts and clips.at_ceiling,
-        Limit.TOTAL_WEIGHT: adapts and plan.secure is not None and has_suspect_weight(clips, meta),
+        Limit.TOTAL_WEIGHT: adapts and bool(usable.votes) and has_suspect_weight(clips, meta),
     }
     return Step(
         patched=patched,
