@@ -314,7 +314,7 @@ class TrainingWorker:
         assert failed is not None
         if isinstance(failed, work.ModelWork):
             card, model = self.latest or (failed.card, failed.model)
-            failed = replace(failed, card=card, model=model, until=math.inf, compared=())
+            failed = replace(failed, card=card, model=model, until=math.inf, latest=math.inf, compared=())
         try:
             run_on(self._trainer, failed, self._cancel_when_overdue(pause))
         except ProcessFailedError as error:

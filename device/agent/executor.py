@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import time
 from collections.abc import Callable
 from typing import assert_never
 
@@ -96,6 +97,13 @@ class InstructionExecutor:
             result = self._execute(instruction)
             if result is not None:
                 self.handle(result)
+        if any(isinstance(each, events.SettleAnswer) for each in instructions):
+            self.settle_examples()
+
+    def settle_examples(self) -> None:
+        """Rest or become ready at once, if the outcomes of updates have changed which examples are new."""
+        if (readiness := self._readiness.settle((*self._store.outcomes(), *self.machine.answers))) is not None:
+            self.on_readiness(readiness)
 
     def restart(self) -> None:
         """Stop training and sending, and resume from the durable state with a disconnected machine."""
@@ -105,6 +113,7 @@ class InstructionExecutor:
         self.machine = self._make_machine()
         self.handle(events.ReadinessChanged(self._readiness.conditions.missing is None))
         self.handle(events.PauseChanged(bool(self._readiness.paused)))
+        self.settle_examples()
 
     def on_training_ended(self, result: events.TrainingDone | events.TrainingDeclined) -> None:
         """Pass the result of a training to the machine."""
@@ -209,12 +218,14 @@ class InstructionExecutor:
         kind: type[TrainingJob | EvaluationJob] = TrainingJob if plan.trains else EvaluationJob
         job = kind.of(order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed)
         slack = (plan.deadline - self._trust.clock()) / 1000 - plan.seconds
-        job = dataclasses.replace(job, slack=max(slack, 0.0), has_floor=self._trust.receiver.floor is not None)
+        latest = time.monotonic() + job.seconds + max(slack, 0.0)
+        job = dataclasses.replace(job, latest=latest, has_floor=self._trust.receiver.floor is not None)
         if plan.analytics is not None:
             job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))
         self._worker.start(job)
 
     def _sign_update(self, order: events.SignUpdate) -> Answer:
+        self._readiness.on_update_made(order.plan.plan.round)
         usage = self._recorder.usage()
         answer = self._answers.sign_update(
             order, usage=usage if self._config.run.telemetry else None, allowed=self._disclosure.allowed
@@ -229,5 +240,3 @@ class InstructionExecutor:
         accepted = answer.kind is AnswerKind.UPDATE and answer.outcome is AnswerOutcome.ACCEPTED
         if accepted and answer is self.machine.answer:
             self._recorder.on_update_accepted(answer)
-            if (readiness := self._readiness.on_update_accepted(answer.round)).missing:
-                self.on_readiness(readiness)

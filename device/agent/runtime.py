@@ -276,6 +276,7 @@ class DeviceRuntime:
         self._reporter.write_status()
         self._use_latest_model()
         self._announcer.report_speed(self._status.work_time)
+        self._executor.settle_examples()
         if (readiness := self._readiness.start()) is not None:
             self._executor.on_readiness(readiness)
         self._announce_rest()

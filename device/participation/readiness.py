@@ -23,11 +23,12 @@ import numpy as np
 
 from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
 from fleetfed.device.participation.consent import why_paused
+from fleetfed.device.participation.used_examples import UsedExamples
+from fleetfed.device.storage.records import Answer
 from fleetfed.shared.clock import processor_seconds, unix_ms
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints, count_new
-from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
@@ -172,7 +173,7 @@ class Conditions:
     Args:
         config: the table.
         data: the ``[data]`` table, whose examples are counted.
-        state: the state directory, which holds the fingerprints of the examples at the last accepted update.
+        state: the state directory, which holds the `UsedExamples`.
         clock: the wall clock, in unix milliseconds.
         hardware: the machine to inspect.
     """
@@ -188,12 +189,13 @@ class Conditions:
     ) -> None:
         self._config = config
         self._data = data
-        self._used_file = state / "used_examples"
+        self._records = UsedExamples(state)
         self._clock = clock
         self._hardware = hardware or Hardware()
         self._stamp: object = None
-        self._examples = _NONE
-        self._new: int | None = None
+        self._examples = self._used = _NONE
+        self._new = 0
+        self._counting = threading.Lock()
         self._trained = 0, _NONE
 
     def check(self) -> Readiness:
@@ -211,7 +213,7 @@ class Conditions:
         return Readiness()
 
     def _checks(self) -> Iterator[tuple[Condition, Callable[[], None]]]:
-        """Return the conditions that are set, with what checks each; the command comes last, since it costs most."""
+        """Return the conditions that are set, with what checks each. `ReadinessTracker.settle` needs this order."""
         config = self._config
         if config.power is not None:
             yield Condition.POWER, self._check_power
@@ -223,10 +225,10 @@ class Conditions:
             yield Condition.HOURS, self._check_hours
         if config.network:
             yield Condition.NETWORK, self._check_network
-        if config.new_examples:
-            yield Condition.FEW_NEW_EXAMPLES, self._check_examples
         if config.command:
             yield Condition.COMMAND, self._check_command
+        if config.new_examples:
+            yield Condition.FEW_NEW_EXAMPLES, self._check_examples
 
     def _check_power(self) -> None:
         charge, wanted = self._hardware.battery(), self._config.power
@@ -267,16 +269,17 @@ class Conditions:
         if stamp != self._stamp:
             assert self._data.path is not None
             self._examples = sources.read_fingerprints(self._data, self._data.path)
-            self._stamp, self._new = stamp, None
+            self._stamp = stamp
+            self._count()
         self._check_known_examples()
 
-    def _check_known_examples(self) -> None:
+    def _count(self) -> None:
         """Compare by content: a window of the latest examples has a constant length."""
-        new = self._new
-        if new is None:
-            used = self._used_file.read_bytes() if self._used_file.exists() else b""
-            new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
-        if new < self._config.new_examples:
+        with self._counting:
+            self._new = count_new(self._examples, self._used)
+
+    def _check_known_examples(self) -> None:
+        if (new := self._new) < self._config.new_examples:
             raise _UnmetError(
                 f"too few new examples since the last update (found {new}, need {self._config.new_examples})"
             )
@@ -299,13 +302,18 @@ class Conditions:
         """Remember which examples a round trains on."""
         self._trained = round_, self._examples
 
-    def on_answer_accepted(self, round_: int) -> Readiness:
-        """Mark the examples of this round as used; return whether enough new ones are left."""
-        trained, examples = self._trained
-        if not self._config.new_examples or trained != round_:
-            return Readiness()
-        write_atomic(self._used_file, examples.tobytes(), mode=0o600)
-        self._trained, self._new = (0, _NONE), None
+    def on_update_made(self, round_: int) -> None:
+        """Make durable which examples this round has trained on."""
+        if self._config.new_examples and self._trained[0] == round_:
+            self._records.offer(*self._trained)
+
+    def settle(self, answers: Iterable[Answer]) -> Readiness | None:
+        """Apply the outcomes of all known answers; return whether enough examples are new, if they were counted yet."""
+        if self._config.new_examples:
+            self._used = self._records.settle(answers)
+        if self._stamp is None:
+            return None
+        self._count()
         return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_known_examples)])
 
 
@@ -396,10 +404,16 @@ class ReadinessTracker:
         """Remember which examples a round trains on."""
         self._conditions.on_training_started(round_)
 
-    def on_update_accepted(self, round_: int) -> Readiness:
-        """Return whether enough new examples are left after this round."""
-        left = self._conditions.on_answer_accepted(round_)
-        # The next plan may arrive long before the next check, and would train on the same examples.
-        if left.missing:
-            self._watcher.assume(left)
-        return left
+    def on_update_made(self, round_: int) -> None:
+        """Make durable which examples this round has trained on."""
+        self._conditions.on_update_made(round_)
+
+    def settle(self, answers: Iterable[Answer]) -> Readiness | None:
+        """Apply the outcomes of all known answers; return the readiness if that changes it."""
+        found = self._conditions.settle(answers)
+        # The examples are checked last, so all other conditions hold in both of these states.
+        if found is None or {found.missing, self.conditions.missing} != {None, Condition.FEW_NEW_EXAMPLES}:
+            return None
+        # The next plan may arrive long before the next check.
+        self._watcher.assume(found)
+        return found

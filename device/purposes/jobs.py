@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -36,8 +37,8 @@ class EvaluationJob(ModelJob):
             card=self.card,
             model=self.model,
             rng=self.rng(0),
-            until=self.until,
-            slack=self.slack,
+            until=time.monotonic() + self.seconds,
+            latest=self.latest,
             compared=self.compared,
             counted=self.counted,
         )

@@ -149,7 +149,6 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._plan: SignedPlan | None = None
         self._verdict = PlanVerdict()
         self._trust_deadline = 0
-        self._plan_arrived = 0
         self._quarantined_in = b""
         self._training_done = 0
         self._delivery_time = 0
@@ -174,9 +173,6 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._on_cosign(event, now)
             case ModelInstalled(models):
                 self._models = models
-                if self._plan is not None and now - self._plan_arrived >= 1000 * self._plan.plan.seconds:
-                    # The download took all the time for training. A round that still waits wants more than one step.
-                    self._plan_arrived = now
                 return self._start_if_waiting(now)
             case ModelUnavailable():
                 self._unavailable = event
@@ -257,7 +253,6 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         out = self._end_current_plan(now)
         self._plan = signed
         self._trust_deadline = now + TRUST_WAIT
-        self._plan_arrived = now
         return out + self._consider(signed, verdict, now)
 
     @property
@@ -378,11 +373,11 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return []
 
     def _training_time(self, plan: Plan, now: int) -> int:
-        """Return the milliseconds for training, so that the update arrives in the plan's time; 0 for no limit."""
+        """Return the milliseconds for a training that starts now, less the time for its upload; 0 for no limit."""
         given = round(1000 * plan.seconds)
         if not given:
             return 0
-        until = min(self._plan_arrived + given, plan.deadline) - min(self._delivery_time, given // 2)
+        until = min(now + given, plan.deadline) - min(self._delivery_time, given // 2)
         return max(until - now, 1)
 
     # --- Training ends ------------------------------------------------------------------------------------------------

@@ -159,7 +159,7 @@ class TrainerProcess:
                 raise TrainingCancelledError
         try:
             waited = time.monotonic() - began
-            yield replace(work, until=work.until + min(waited, work.slack)) if isinstance(work, ModelWork) else work
+            yield replace(work, until=work.until + waited) if isinstance(work, ModelWork) else work
         finally:
             self._slot.lock.release()
 

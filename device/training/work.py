@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -46,7 +47,7 @@ class ModelWork:
         plan: the plan.
         card, model, rng, until, counted: as in `TrainingTask`.
         compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
-        slack: seconds by which ``until`` may be postponed without missing the round's deadline.
+        latest: the limit of ``until``, however long the start is postponed, because of the round's deadline.
     """
 
     plan: Plan
@@ -56,12 +57,13 @@ class ModelWork:
     until: float
     compared: tuple[Path, ...]
     counted: tuple[int, ...] = ()
-    slack: float = 0.0
+    latest: float = math.inf
 
     def task(self, training: Training, signals: Signals) -> TrainingTask:
         """Return the trainer's view of the work."""
         plan = self.plan
         assert plan.model is not None
+        until = min(self.until, self.latest)
         return TrainingTask(
             training=training,
             eligibility=plan.eligibility,
@@ -72,8 +74,8 @@ class ModelWork:
             since=plan.model.since,
             round=plan.round,
             counted=self.counted,
-            until=self.until,
-            time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= self.until,
+            until=until,
+            time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= until,
         )
 
     def compare(self, trainer: Trainer, task: TrainingTask, *, reserved: float = 0.0) -> Comparison | None:

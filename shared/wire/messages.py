@@ -199,7 +199,7 @@ class LocalWork:
             data. For a model with several outputs, it applies to the first one that has classes.
         samples: The maximum number of examples to train on. They are resampled in each round. 0 uses all examples.
         max_steps: The maximum number of batches per round. 0 means no limit.
-        seconds: The training time limit in seconds, counted from the plan's arrival. A device that reaches it sends its
+        seconds: The training time limit in seconds, from the start of the training. A device that reaches it sends its
             partial work. 0 means no limit.
         effective_steps: FedNova's effective number of steps (Wang et al. 2020, "Tackling the Objective Inconsistency
             Problem", eq. 6). Each device scales its delta as if it had trained on this many batches, so more work does

@@ -11,10 +11,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.device_driver import answer
 
 from fleetfed.device.config import PowerSource, ReadyConfig
 from fleetfed.device.participation import readiness
 from fleetfed.device.participation.readiness import Condition, Conditions, Hardware, Readiness, Watcher
+from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.shared.data.config import DataConfig
 
 
@@ -124,7 +126,7 @@ def test_network_condition_checks_the_default_route_interface(board: Board) -> N
     assert board.check(network=("eth*", "wlan0")) == ""
 
 
-def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) -> None:
+def test_examples_are_new_until_an_update_with_them_is_counted(board: Board) -> None:
     table = board.root / "data.csv"
     table.write_text("a,label\n" + "1,2\n" * 50)
 
@@ -140,11 +142,12 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     with table.open("a") as file:
         file.write("1,2\n" * 30)
     assert new(conditions) == "", "its update is not accepted yet"
-    conditions.on_answer_accepted(6)
-    assert new(conditions) == "", "another round's"
-    assert conditions.on_answer_accepted(7).missing is Condition.FEW_NEW_EXAMPLES
+    conditions.on_update_made(7)
+    conditions.settle([answer(7, outcome=AnswerOutcome.ACCEPTED, version=2)])
     assert new(conditions) == "too few new examples since the last update (found 30, need 50)"
-    assert new(board.conditions(source, new_examples=50)) != "", "also after a restart"
+    restarted = board.conditions(source, new_examples=50)
+    restarted.settle([])
+    assert new(restarted) != "", "also after a restart"
     table.write_text("a,label\n" + "3,2\n" * 21)
     assert new(conditions) == "too few new examples since the last update (found 21, need 50)", "a new file"
 
@@ -192,7 +195,9 @@ def test_new_examples_are_counted_in_a_fixed_size_sliding_window(board: Board, t
     write(0)
     assert conditions.check() == Readiness()
     conditions.on_training_started(1)
-    assert conditions.on_answer_accepted(1).detail.endswith("(found 0, need 50)")
+    conditions.on_update_made(1)
+    conditions.settle([answer(1, outcome=AnswerOutcome.ACCEPTED, version=2)])
+    assert conditions.check().detail.endswith("(found 0, need 50)")
     write(49)
     assert conditions.check().detail.endswith("(found 49, need 50)")
     write(50)

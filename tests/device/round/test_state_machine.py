@@ -84,6 +84,16 @@ def test_training_time_budget_subtracts_the_last_upload_duration(ready: Driver) 
     assert train.time == 7_000, "the last update took three seconds to deliver"
 
 
+def test_training_time_starts_after_a_rest_and_ends_by_the_deadline(ready: Driver) -> None:
+    ready(events.ReadinessChanged(False))
+    ready.plan(training=Training(seconds=10.0))
+    ready.now += 20_000
+    assert ready(events.ReadinessChanged(True))[0].time == 10_000
+    ready(events.PauseChanged(True))
+    ready.now = plan().deadline - 4000
+    assert ready(events.PauseChanged(False))[0].time == 4000
+
+
 def test_resting_device_defers_a_plan_until_it_is_ready(ready: Driver) -> None:
     assert ready(events.ReadinessChanged(False)) == []
     assert ready.plan() == []

@@ -17,11 +17,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.device_driver import answer
 from fleetfed_testing.device_site import CARD, Site
 
 from fleetfed.device import Examples
 from fleetfed.device.config import ReadyConfig
 from fleetfed.device.participation.readiness import Conditions
+from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.device.training.data import TrainingData
 from fleetfed.shared.data import store
 from fleetfed.shared.data.config import DataConfig
@@ -172,7 +174,8 @@ def test_full_store_counts_new_examples_and_never_holds_out_trained_ones(tmp_pat
         training, holdout = data.read(None)
         trained.update(training.x[:, 0])
         assert (len(training) + len(holdout), trained & set(holdout.x[:, 0])) == (500, set())
-        conditions.on_answer_accepted(round_)
+        conditions.on_update_made(round_)
+        conditions.settle([answer(round_, outcome=AnswerOutcome.ACCEPTED, version=2)])
         examples.extend(50 * round_ + np.arange(49)[:, None])
         assert conditions.check().detail.endswith("(found 49, need 50)")
         examples.add([50 * round_ + 49])

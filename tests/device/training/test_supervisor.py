@@ -262,7 +262,7 @@ def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_p
         plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
         work = Train(
             plan=plan, training=plan.train.training, card=CARD, model=tmp_path, rng=np.random.default_rng(0),
-            compared=(), until=time.monotonic(), slack=1000.0,
+            compared=(), until=time.monotonic(),
         )  # fmt: skip
         process.run(work, Signals(cancelled))
 

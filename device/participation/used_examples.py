@@ -1,0 +1,54 @@
+"""Remember which examples the fleet has learned from, for ``ready.new_examples``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import numpy as np
+
+from fleetfed.device.storage.records import Answer, AnswerOutcome
+from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.system.files import write_atomic
+
+
+class UsedExamples:
+    """The fingerprints of the examples in the last counted update, and in each later one whose result is open.
+
+    Which of them apply follows from the durable answers, so a power cut at any moment changes nothing.
+
+    Args:
+        state: the state directory.
+    """
+
+    def __init__(self, state: Path) -> None:
+        self._counted = state / "used_examples"
+
+    def offer(self, round_: int, examples: Fingerprints) -> None:
+        """Store the examples of an update, before the update itself is stored."""
+        write_atomic(self._counted.with_suffix(f".{round_:016d}"), examples.tobytes(), mode=0o600)
+
+    def settle(self, answers: Iterable[Answer]) -> Fingerprints:
+        """Apply the results of all known answers; return the examples that are not new.
+
+        These include the examples of an accepted update whose result is open. They would start another round otherwise.
+        """
+        by_round = {each.round: each for each in answers}
+        counted = max((each.round for each in by_round.values() if each.version and self._has(each.round)), default=0)
+        used = self._counted
+        for path in sorted(used.parent.glob(f"{used.name}.{'[0-9]' * 16}")):
+            answer = by_round.get(int(path.suffix[1:]))
+            if answer is None or answer.round < counted:
+                path.unlink()
+            elif answer.version:
+                path.replace(self._counted)
+            elif not answer.undecided and answer.outcome is not AnswerOutcome.PENDING:
+                path.unlink()
+            elif answer.outcome is AnswerOutcome.ACCEPTED:
+                used = path
+        data = used.read_bytes() if used.exists() else b""
+        return np.frombuffer(data, dtype=np.uint32, count=len(data) // 4)
+
+    def _has(self, round_: int) -> bool:
+        """Return whether a round has examples here. An evaluation round has none."""
+        return self._counted.with_suffix(f".{round_:016d}").exists()
