@@ -378,15 +378,7 @@ def _healthy(path: Path) -> int:
     from fleetfed.device.reporting.status import MAX_AGE
     from fleetfed.shared.system import health
 
-    def read() -> dict[str, Any]:
-        try:
-            status: dict[str, Any] = json.loads(_read(path))
-            # An idle device only changes the file's time, to write less to flash memory.
-            return status | {"updated": max(status["updated"], int(path.stat().st_mtime * 1000))}
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise StorageError(f"{path} is corrupt: {error}") from error
-
-    return health.report(read, now=unix_ms(), old=MAX_AGE)
+    return health.report(lambda: health.read(path), now=unix_ms(), old=MAX_AGE)
 
 
 def _status_lines(status: dict[str, Any]) -> list[str]:

@@ -19,6 +19,7 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, Self, cast
 
@@ -123,6 +124,7 @@ class Service(ABC):
         self._restarting = False
         self._stop = asyncio.Event()
         self._status_due = asyncio.Event()
+        self._written = ""
         # A cancelled write continues in its thread. With a single thread, the last write cannot overtake it.
         self._status_thread = ThreadPoolExecutor(1, thread_name_prefix="status")
 
@@ -266,25 +268,33 @@ class Service(ABC):
             each.asleep = True
 
     async def _keep_status(self) -> None:
-        """Write the status when it changed, and regularly as a sign of life."""
+        """Write the status when it changed, and touch the file regularly as a sign of life."""
         while True:
+            idle = not self._status_due.is_set()
             self._status_due.clear()
-            await self._write_status()
+            await self._write_status(idle=idle)
             await asyncio.sleep(health.PAUSE)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):
                     await self._status_due.wait()
 
-    async def _write_status(self) -> None:
-        path = self._state / STATUS_FILE
+    async def _write_status(self, *, idle: bool = False) -> None:
+        path, status = self._state / STATUS_FILE, self._status()
+        # Keepalive packets change the traffic counts, which is not worth a write to flash.
+        content = repr([value for name, value in status.items() if not name.startswith(("updated", "wire"))])
+        if idle and content == self._written and path.exists():
+            write = partial(os.utime, path, (unix_ms() / 1000,) * 2)
+        else:
+            write = partial(write_unsynced, path, (json.dumps(status, indent=2, sort_keys=True) + "\n").encode())
         try:
-            await asyncio.get_running_loop().run_in_executor(self._status_thread, write_unsynced, path, self._status())
+            await asyncio.get_running_loop().run_in_executor(self._status_thread, write)
+            self._written = content
         except OSError as error:
             # A full disk also stops the database, whose error ends the process. This file alone must not.
             _log.warning("cannot write %s: %s", path, error)
 
-    def _status(self) -> bytes:
-        status = {
+    def _status(self) -> dict[str, object]:
+        return {
             "role": self._role,
             "id": self.id,
             "software": self.software,
@@ -295,4 +305,3 @@ class Service(ABC):
             **({"tasks": self.task_names} if self.tasks else {}),
             **self.status(),
         }
-        return (json.dumps(status, indent=2, sort_keys=True) + "\n").encode()

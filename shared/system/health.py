@@ -1,6 +1,6 @@
 """Health checks for containers, systemd and operators, based on each service's status file.
 
-A running service writes its file every `EVERY` seconds from its event loop. So a stale file means that the loop hangs
+A running service touches its file every `EVERY` seconds from its event loop. So a stale file means that the loop hangs
 or the service is down. Its ``not_ready_reason`` explains why a running service cannot work.
 """
 
@@ -16,7 +16,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import console
 
 EVERY: Final = 20.0
-"""Seconds between two writings where nothing happens."""
+"""Seconds between two signs of life of an idle service."""
 PAUSE: Final = 0.25
 """Least seconds between two writes of a status file, so that a burst of changes shares one."""
 OLD: Final = 60.0
@@ -42,14 +42,14 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Read a status file.
+    """Read a status file. ``updated`` is the time when it was last written or touched.
 
     Raises:
         ConfigError: there is none yet.
         StorageError: it is corrupt.
     """
     try:
-        table = json.loads(path.read_text())
+        table, touched = json.loads(path.read_text()), path.stat().st_mtime_ns // 1_000_000
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; the service creates this file when it starts") from error
     except ValueError as error:
@@ -58,6 +58,8 @@ def read(path: Path) -> dict[str, Any]:
         ) from error
     if not isinstance(table, dict):
         raise StorageError(f"{path} is not a status file")
+    if isinstance(table.get("updated"), int):
+        table["updated"] = max(table["updated"], touched)
     return table
 
 

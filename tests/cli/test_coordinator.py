@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,7 @@ def test_status_shows_the_file_and_is_healthy_only_while_it_is_fresh(
     file.parent.mkdir()
     for updated, code in ((unix_ms(), 0), (1, 1)):
         file.write_text(json.dumps({"updated": updated, "round": 7}))
+        os.utime(file, (0, 0))
         assert run([*status, "--healthy"]) == code
     capsys.readouterr()
     assert call(capsys, *status) == (0, {"updated": 1, "round": 7})

@@ -20,6 +20,7 @@ from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
+from fleetfed.shared.system import health
 from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.trust.certificates import Role
 
@@ -80,6 +81,23 @@ async def test_service_writes_its_status_and_shuts_down_gracefully(tmp_path: Pat
     last = idler.written()
     assert last["story"] == idler.story
     assert (last["role"], last["id"], last["pid"]) == ("gateway", "g-north", os.getpid())
+
+
+async def test_idle_service_stays_healthy_and_rewrites_its_status_only_after_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "EVERY", 0.01)
+    monkeypatch.setattr("fleetfed.shared.node.service.peak_mb", lambda: 1.0)
+    idler = Idler(tmp_path)
+    running = asyncio.create_task(idler.run())
+    await eventually(lambda: bool(idler.written()))
+    first, touched = idler.written(), health.read(tmp_path / "status.json")["updated"]
+    await eventually(lambda: health.read(tmp_path / "status.json")["updated"] > touched)
+    assert idler.written() == first
+    idler.reason = ""
+    await eventually(lambda: not idler.written()["not_ready_reason"])
+    idler.stop()
+    await running
 
 
 async def test_failing_task_stops_the_service_without_graceful_disconnect(tmp_path: Path) -> None:
