@@ -213,9 +213,9 @@ class DeviceRuntime:
         config, topics = self._config, self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
         return DeviceSession(
-            config.broker.connection(client_id=self._id, identity=config.identity),
+            # A kept session would queue the bulletin and patch of every round that the device misses.
+            config.broker.connection(client_id=self._id, identity=config.identity, session_expiry=0),
             events=self._queue,
-            state=config.state,
             task=self._store.task,
             thread=self._shared.session_thread,
             will=WillMessage(topic=state_topic, payload=self._presence.will, qos=1, retain=True),

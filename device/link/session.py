@@ -4,7 +4,7 @@ Rules:
 
 - Everything that happens arrives as an event in the caller's queue, in order.
 - The broker hands over one message at a time: the next one comes after `DeviceSession.ack` of the last, which also
-  confirms it to the broker. After a crash before that, the broker sends it again.
+  confirms it to the broker.
 - `ConnectionLost` ends every token that is not done, and a message published before the next `ConnectionOpened` is lost
   as well. Keep what matters and publish it again after `ConnectionOpened`; receivers deduplicate.
 
@@ -32,7 +32,6 @@ import threading
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from fleetfed.shared.mqtt.config import ConnectionConfig
@@ -147,7 +146,6 @@ class DeviceSession:
         events: an unbounded queue that receives all events.
         will: message that the broker publishes if the connection is lost; `close` publishes another one on its topic.
         subscriptions: filters, subscribed at QoS 1 on every connect.
-        state: directory in which to remember the subscriptions to chunks for the next process.
         task: the task's name; empty for the default task.
         thread: the thread that this task shares with others; None for one of its own.
 
@@ -162,7 +160,6 @@ class DeviceSession:
         events: queue.Queue[Any],
         will: WillMessage | None = None,
         subscriptions: Sequence[str] = (),
-        state: Path | None = None,
         task: str = "",
         thread: SessionThread | None = None,
     ) -> None:
@@ -178,7 +175,6 @@ class DeviceSession:
             on_disconnect=self._on_disconnect,
             on_trouble=lambda: self._events.put(ConnectFailed()),
             will=will,
-            state=state,
         )
         self.meter = self._session.meter
         self.trouble = self._session.trouble
