@@ -15,11 +15,9 @@ RUN groupadd --system --gid 1883 mosquitto \
  && apt-get update \
  && apt-get install --yes --no-install-recommends mosquitto \
  && rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/* /etc/mosquitto \
- && install -d -o mosquitto -g mosquitto -m 0700 /var/lib/fleetfed \
  && install -d -m 0755 /etc/fleetfed
 USER 1883:1883
 EXPOSE 8883
-VOLUME ["/var/lib/fleetfed"]
 # 22B3 is 8883 in hex. A probe that connected would log a failed handshake.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=5s --retries=3 \
   CMD ["grep", "-qs", ":22B3 0\\{8,32\\}:0000 0A", "/proc/net/tcp", "/proc/net/tcp6"]

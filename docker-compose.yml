@@ -131,7 +131,7 @@ services:
   cloud-broker:
     <<: *broker
     networks: [cloud, north-uplink, south-uplink, renewal]
-    volumes: ["cloud-broker:/etc/fleetfed:ro", "cloud-broker-state:/var/lib/fleetfed"]
+    volumes: ["cloud-broker:/etc/fleetfed:ro"]
 
   coordinator:
     <<: *service
@@ -227,7 +227,7 @@ services:
   north-broker:
     <<: *broker
     networks: {north: {aliases: [broker]}}
-    volumes: ["north-broker:/etc/fleetfed:ro", "north-broker-state:/var/lib/fleetfed"]
+    volumes: ["north-broker:/etc/fleetfed:ro"]
 
   north-gateway:
     <<: *gateway
@@ -251,7 +251,7 @@ services:
   south-broker:
     <<: *broker
     networks: {south: {aliases: [broker]}}
-    volumes: ["south-broker:/etc/fleetfed:ro", "south-broker-state:/var/lib/fleetfed"]
+    volumes: ["south-broker:/etc/fleetfed:ro"]
 
   south-gateway:
     <<: *gateway
@@ -300,18 +300,15 @@ volumes:
   south-device-2: {}
   south-device-3: {}
   # Persistent state.
-  cloud-broker-state: {}
   coordinator-state: {}
   operator-state: {}
   postgres: {}
   prometheus: {}
   grafana: {}
-  north-broker-state: {}
   north-gateway-state: {}
   north-device-1-state: {}
   north-device-2-state: {}
   north-device-3-state: {}
-  south-broker-state: {}
   south-gateway-state: {}
   south-device-1-state: {}
   south-device-2-state: {}

@@ -143,6 +143,7 @@ nav:
       - reference/trust.md
       - reference/privacy.md
       - reference/brokers.md
+      - reference/storage.md
       - reference/protocol.md
       - reference/wire.md
       - reference/quantization.md

@@ -5,7 +5,6 @@ Example of a file::
     host = "0.0.0.0"
     port = 8883
     acl_file = "acl"
-    persistence_dir = "state"
 
     [tls]
     ca = "ca.pem"
@@ -68,8 +67,6 @@ class BrokerConfig:
         tls: The files for mutual TLS. If omitted, the listener is unencrypted. That is allowed only on a loopback
             address, because a client could then claim any identity.
         acl_file: An ACL file in Mosquitto's format. If omitted, everything is allowed.
-        persistence_dir: The directory in which retained messages, persistent sessions and their queues are stored. If
-            omitted, they are kept only in memory. Mosquitto only.
         limits: Limits on clients and messages.
     """
 
@@ -77,7 +74,6 @@ class BrokerConfig:
     port: int = 0
     tls: TlsFiles | None = None
     acl_file: Path | None = None
-    persistence_dir: Path | None = None
     limits: BrokerLimits = field(default_factory=BrokerLimits)
 
     def __post_init__(self) -> None:

@@ -12,13 +12,6 @@ from fleetfed.broker.config import BrokerConfig
 from fleetfed.shared.errors import ConfigError
 
 _VERSION: Final = re.compile(r"mosquitto version (\d+)\.(\d+)\.(\d+)")
-_AUTOSAVE: Final = 2
-"""Seconds between two writes of the whole database.
-
-Writing on every change would save those seconds, but its cost grows with the square of the queue: with a thousand
-devices that send 100 KB at once, it reduced 200 updates per second to 19. After a crash of the broker, lost messages
-are sent again: retained ones by `fleetfed.shared.mqtt.retained`, the others by their senders, who lack a receipt.
-"""
 _PLUGIN_DIRECTORIES: Final = ("lib", "lib/*", "lib/*/mosquitto")
 _EXTRA_PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 """Where distributions put the daemon, outside of a user's PATH."""
@@ -94,6 +87,8 @@ def render_config(
         f"max_queued_messages {limits.max_queued_messages}",
         f"max_queued_bytes {limits.max_queued_bytes}",
         "max_keepalive 300",
+        # Members republish what a broker loses. Mosquitto would rewrite its whole database at every save.
+        "persistence false",
         "persistent_client_expiration 168h",
         # Otherwise, a small answer may wait 40 ms for another packet to share a segment with.
         "set_tcp_nodelay true",
@@ -107,16 +102,6 @@ def render_config(
             lines += [f"global_plugin {plugin}", f"plugin_opt_acl_file {acl_file}"]
         else:
             lines.append(f"acl_file {acl_file}")
-    if config.persistence_dir is not None:
-        # The default interval is 1800 s, and a killed process loses everything since the last save.
-        lines += [
-            "persistence true",
-            f"persistence_location {config.persistence_dir.absolute()}/",
-            "autosave_on_changes false",
-            f"autosave_interval {_AUTOSAVE}",
-        ]
-    else:
-        lines.append("persistence false")
     lines += ["", f"listener {config.port if port is None else port} {config.host}"]
     lines.append(f"max_connections {limits.max_connections}")
     if config.tls is not None:

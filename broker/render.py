@@ -158,8 +158,4 @@ def _relocated(config: BrokerConfig, directory: Path, at: Path) -> BrokerConfig:
     def files(tls: TlsFiles) -> TlsFiles:
         return TlsFiles(moved(tls.ca), moved(tls.cert), moved(tls.key), moved(tls.crl) if tls.crl else None)
 
-    return dataclasses.replace(
-        config,
-        tls=files(config.tls) if config.tls else None,
-        persistence_dir=moved(config.persistence_dir) if config.persistence_dir else None,
-    )
+    return dataclasses.replace(config, tls=files(config.tls) if config.tls else None)

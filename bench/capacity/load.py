@@ -209,7 +209,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
         layout.write_broker(directory, keyring)
         brokers = Brokers(
             *(
-                MosquittoProcess(_broker(options, directory, keyring, name), directory.path / name)
+                MosquittoProcess(_broker(options, directory, keyring), directory.path / name)
                 for name in ("ours", "alone")
             )
         )
@@ -247,14 +247,13 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
         directory.release()
 
 
-def _broker(options: argparse.Namespace, directory: FleetDirectory, keyring: Keyring, name: str) -> BrokerConfig:
+def _broker(options: argparse.Namespace, directory: FleetDirectory, keyring: Keyring) -> BrokerConfig:
     return BrokerConfig(
         host=layout.HOST,
         port=0,
         limits=BrokerLimits(max_queued_bytes=options.queue * 1024 * 1024),
         tls=broker_tls(keyring.identity_directory(BROKER)),
         acl_file=directory.role(BROKER) / "acl",
-        persistence_dir=directory.path / name / "state",
     )
 
 

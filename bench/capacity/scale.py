@@ -27,7 +27,6 @@ import itertools
 import math
 import multiprocessing
 import os
-import re
 import sys
 import tempfile
 import time
@@ -158,7 +157,6 @@ class Fleet(FleetProcesses):
         port, place = layout.free_port(), self.directory.role(gateway) / "broker"
         place.mkdir()
         text = (self.directory.role(layout.BROKER) / "mosquitto.conf").read_text()
-        text = re.sub("(?m)^persistence_location .*", f"persistence_location {place}/", text)
         (place / "mosquitto.conf").write_text(text.replace(f"listener {upstream} ", f"listener {port} "))
         command = (*LOWEST_PRIORITY, str(find_mosquitto()), "-c", str(place / "mosquitto.conf"))
         await self.supervisor.start(f"broker-{gateway}", command)

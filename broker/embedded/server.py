@@ -33,8 +33,6 @@ class EmbeddedBroker:
         advice = "Use Mosquitto, which `fleetfed broker render` configures"
         if not is_loopback(config.host):
             raise ConfigError(f"`host` is {config.host}, but the embedded broker listens only on loopback. {advice}")
-        if config.persistence_dir is not None:
-            raise ConfigError(f"`persistence_dir` is set, but the embedded broker stores nothing on disk. {advice}")
         self._config = config
         self._listener: socket.socket | None = None
         self._clients: set[asyncio.Task[None]] = set()

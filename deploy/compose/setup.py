@@ -157,7 +157,6 @@ def broker(keyring: Keyring, container: str, site: str) -> None:
         host="0.0.0.0",  # noqa: S104  # reachable only on the container's networks
         port=8883,
         tls=TlsFiles(ca=tls / "ca.pem", cert=tls / "cert.pem", key=tls / "key.pem", crl=tls / "crl.pem"),
-        persistence_dir=Path("/var/lib/fleetfed"),
     )
     render(inventory_of(keyring, sites=[site]), config, directory, at=SEEN_AT)
 

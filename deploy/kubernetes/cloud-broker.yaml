@@ -35,8 +35,6 @@ spec:
         runAsUser: 1883
         runAsGroup: 1883
         fsGroup: 1883
-        # Only for a new volume. Later, it would make the private keys in the state group-readable.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
@@ -79,7 +77,6 @@ spec:
             limits: {cpu: "1", memory: 512Mi}
           volumeMounts:
             - {name: files, mountPath: /etc/fleetfed, subPath: broker, readOnly: true}
-            - {name: state, mountPath: /var/lib/fleetfed}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: secret
@@ -88,10 +85,3 @@ spec:
           emptyDir: {medium: Memory, sizeLimit: 64Mi}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
-  volumeClaimTemplates:
-    - metadata:
-        name: state
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources:
-          requests: {storage: 4Gi}

@@ -25,7 +25,6 @@ def test_documented_example_config_loads(tmp_path: Path) -> None:
         port=8883,
         tls=TlsFiles(tmp_path / "ca.pem", tmp_path / "broker.pem", tmp_path / "broker.key", tmp_path / "crl.pem"),
         acl_file=tmp_path / "acl",
-        persistence_dir=tmp_path / "state",
         limits=BrokerLimits(max_connections=2000),
     )
 

@@ -35,12 +35,8 @@ def test_acl_plugin_is_found_relative_to_the_mosquitto_binary(monkeypatch: pytes
     assert mosquitto.find_acl_plugin() == plugin
 
 
-def test_persistence_is_off_by_default_and_autosaves_when_enabled(tmp_path: Path) -> None:
+def test_rendered_broker_stores_nothing_on_disk() -> None:
     assert "persistence false" in render_config(BrokerConfig(port=1)).splitlines()
-    lines = render_config(BrokerConfig(port=1, persistence_dir=tmp_path)).splitlines()
-    assert "autosave_on_changes false" in lines
-    assert "autosave_interval 2" in lines
-    assert f"persistence_location {tmp_path}/" in lines
 
 
 def test_missing_mosquitto_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,7 @@ def test_rendered_config_uses_absolute_paths_for_the_target_directory(
         Path("/pki/key"),
         Path("broker/tls/crl"),
     )
-    config = BrokerConfig(port=8883, tls=tls, persistence_dir=Path("broker/state"))
+    config = BrokerConfig(port=8883, tls=tls)
     _, conf = render(Inventory(fleet="demo", sites={"_": "c-main"}), config, Path("broker"), at=at)
     directory = directory.format(here=tmp_path)
     assert {
@@ -77,7 +77,6 @@ def test_rendered_config_uses_absolute_paths_for_the_target_directory(
         "keyfile /pki/key",
         f"crlfile {directory}/tls/crl",
         f"acl_file {directory}/acl",
-        f"persistence_location {directory}/state/",
     } <= set(conf.read_text().splitlines())
 
 

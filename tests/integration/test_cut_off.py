@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.proxies import Proxy
+from fleetfed_testing.waiting import eventually
 
 from fleetfed.sdk.local import layout
 from fleetfed.sdk.local.layout import BROKER, HOST, toml
@@ -61,6 +63,14 @@ async def test_site_continues_during_an_uplink_outage_and_delivers_afterward(tmp
             for name in fleet.devices:
                 await fleet.has_a_receipt(name)  # the site takes updates while the cloud is away
             assert all(not status.history for status in fleet.statuses)
+
+            # The gateway alone refills a broker that has lost everything, so a new device gets the model.
+            await fleet.kill(SITE_BROKER)
+            await fleet.kill("d-01")
+            shutil.rmtree(fleet.directory.role("d-01") / "state")
+            await fleet.start_broker(SITE_BROKER)
+            await fleet.start_again("d-01")
+            await eventually(lambda: fleet.directory.status("d-01").get("model_version") == 1)
 
             uplink.target = fleet.port
             fact = await fleet.finished()

@@ -70,9 +70,9 @@ async def test_coordinator_killed_mid_round_completes_the_round_after_restart(tm
         await assert_counted_once(fleet, 4)
 
 
-@pytest.mark.parametrize("state", [pytest.param("kept", marks=[pytest.mark.slow, pytest.mark.smoke]), "lost"])
-async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, state: str) -> None:
-    engine = MosquittoBroker() if state == "kept" else None
+@pytest.mark.parametrize("broker", [pytest.param("mosquitto", marks=[pytest.mark.slow, pytest.mark.smoke]), "embedded"])
+async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, broker: str) -> None:
+    engine = MosquittoBroker() if broker == "mosquitto" else None
     async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=engine) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE, eventually
 
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.sdk.local.processes import Running
 
 pytestmark = pytest.mark.slow
@@ -70,6 +70,24 @@ async def test_round_counts_all_devices_when_on_demand_sites_run_in_sequence(tmp
         await fleet.begin()
         await take_turns()
         assert (await fleet.finished())["contributors"] == 4
+
+
+async def test_broker_restart_while_every_role_sleeps_costs_no_update(tmp_path: Path) -> None:
+    async with prepared(tmp_path, devices=2, cohort=2) as fleet:
+        fleet.lay_out()
+        upward = [*fleet.devices, "g-north", COORDINATOR]
+        for number, order in enumerate((upward, upward, upward[::-1]), start=1):
+            await fleet.start_broker()
+            await fleet.connect()
+            command = asyncio.create_task(fleet.begin())
+            started = [await start_and_connect(fleet, name) for name in order]
+            await command
+            assert (await fleet.finished(number))["contributors"] == 2
+            assert await exit_codes(started) == {0}, fleet.logs()
+            await fleet.held_by_all(number + 1)
+            if number < 3:
+                await fleet.disconnect()
+                await fleet.kill(BROKER)
 
 
 async def test_every_role_fails_without_a_broker(tmp_path: Path) -> None:

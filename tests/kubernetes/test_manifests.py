@@ -96,7 +96,7 @@ def test_pods_meet_the_restricted_pod_security_standard(document: Document) -> N
     assert context["runAsUser"] == context["fsGroup"]
     assert context["seccompProfile"] == {"type": "RuntimeDefault"}
     # A change at every start would open keys in the state to the group.
-    assert context["fsGroupChangePolicy"] == "OnRootMismatch"
+    assert "volumeClaimTemplates" not in document["spec"] or context["fsGroupChangePolicy"] == "OnRootMismatch"
     for container in containers(document):
         assert container["securityContext"] == {
             "allowPrivilegeEscalation": False,
@@ -142,7 +142,7 @@ def test_selector_service_volume_and_image_references_resolve(document: Document
     assert {port["targetPort"] for port in service["spec"]["ports"]} <= ports
     assert {port["name"] for port in service["spec"]["ports"]} == ports
     volumes = {volume["name"] for volume in spec["volumes"]}
-    volumes |= {claim["metadata"]["name"] for claim in document["spec"]["volumeClaimTemplates"]}
+    volumes |= {claim["metadata"]["name"] for claim in document["spec"].get("volumeClaimTemplates", ())}
     mounted = {mount["name"] for container in containers(document) for mount in container["volumeMounts"]}
     assert mounted == volumes
     targets = re.findall(r"^FROM runtime AS (\w+)$|^FROM \S+ AS (broker)$", (ROOT / "Dockerfile").read_text(), re.M)

@@ -25,6 +25,7 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
 from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PURPOSE, RoundRecord
 from fleetfed.shared.control import aborts
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -92,9 +93,17 @@ class Rounds:
         if self.active.updates.keeps_secret:
             store.add_seal(plan.round, draft.secret.encode())
         if plan.round % _FORGET_EVERY == 0:
-            store.forget_messages(below=plan.round - self.context.config.storage.keep_rounds)
+            self._forget_old_rounds(plan.round)
         _log.info("round %d: open, waiting for %s", plan.round, ", ".join(sorted(instruction.awaited)))
         return events.RoundOpened(round_)
+
+    def _forget_old_rounds(self, number: int) -> None:
+        store, config = self.context.store, self.context.config.storage
+        store.forget_messages(below=number - config.keep_rounds)
+        below = number - max(config.keep_history, config.keep_rounds)
+        run = store.decoded_document(RUN, events.RunRequest, what="run request")
+        # After a restart, a run of a fixed length counts its rounds in the history.
+        store.forget_history(below=min(below, run.first_round) if run and run.config.rounds else below)
 
     async def finish(self, handle: Callable[[events.Event], None]) -> None:
         """Compute the result of the closed round, and store it in one transaction with the round's end.

@@ -581,6 +581,18 @@ class CoordinatorStore:
                 self._write(sa.delete(r).where(r.c.number.in_([row["number"] for row in old])))
                 self._write(sa.insert(r), old)
 
+    def forget_history(self, *, below: int) -> None:
+        """Delete the rounds below this number, and the records of their versions whose files are no longer kept.
+
+        A withdrawal needs each device's first and last round, and the lost rounds, so these stay.
+        """
+        r, v, d = tables.rounds, tables.versions, tables.devices
+        needed = r.c.number.in_(sa.select(d.c.first_round)) | r.c.number.in_(sa.select(d.c.pending))
+        with self.transaction():
+            if self._write(sa.delete(r).where(r.c.number < below, r.c.outcome != tables.LOST, ~needed)):
+                unused = v.c.file.is_(None) & v.c.version.not_in(sa.select(r.c.base))
+                self._write(sa.delete(v).where(v.c.origin == tables.Origin.ROUND, v.c.round < below, unused))
+
     # --- Seal secrets -------------------------------------------------------------------------------------------------
 
     def add_seal(self, round: int, secret: bytes) -> None:

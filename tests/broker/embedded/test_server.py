@@ -73,7 +73,6 @@ async def test_what_cannot_start_says_why(authority: Authority, tmp_path: Path) 
     await first.start()
     wrong: list[tuple[BrokerConfig, str]] = [
         (BrokerConfig(host="0.0.0.0", tls=files), "only on loopback. Use Mosquitto"),
-        (BrokerConfig(persistence_dir=tmp_path), "nothing on disk. Use Mosquitto"),
         (BrokerConfig(port=first.port), "cannot listen"),
         (BrokerConfig(acl_file=tmp_path / "none"), "ACL file"),
         (BrokerConfig(tls=replace(files, key=tmp_path / "none")), "TLS certificate"),

@@ -167,7 +167,7 @@ class Reader:
         if not self._mosquitto:
             # The embedded broker stands in, without the settings that need Mosquitto.
             config = self._directory / "broker" / "broker.toml"
-            config.write_text(re.sub(r"(?m)^(host|persistence_dir) = .*$", "", config.read_text()))
+            config.write_text(re.sub(r"(?m)^host = .*$", "", config.read_text()))
             line = "fleetfed broker run -c broker/broker.toml"
         elif os.geteuid() == 0:
             # The user that Mosquitto would switch to cannot read the directory of a test.

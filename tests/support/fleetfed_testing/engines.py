@@ -63,18 +63,14 @@ class MosquittoBroker:
         fleet = FleetDirectory(directory.parent)
         write_broker(fleet, keyring, port=self.ports[0])
         write_mosquitto_config(fleet)
-        self._state = directory / "state"
 
     async def start(self, fleet: LocalFleet, name: str = BROKER) -> None:
         """Start it, and wait until it listens."""
-        config = self._state.parent / "mosquitto.conf"
-        await fleet.fleet.supervisor.start(name, (self._program, "-c", str(config)))
+        await fleet.fleet.supervisor.start(name, (self._program, "-c", str(fleet.directory.mosquitto_config)))
         await listening(fleet, name, self.ports[0])
 
     def forget(self) -> None:
-        """Lose all that it kept."""
-        shutil.rmtree(self._state)
-        self._state.mkdir()
+        """Do nothing, because it stores nothing."""
 
 
 class RabbitMq:

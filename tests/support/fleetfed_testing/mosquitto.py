@@ -62,8 +62,6 @@ class MosquittoProcess:
         version = await asyncio.to_thread(probe, self._program)
         self.port = self.port or _free_port(self._config.host)
         self._directory.mkdir(parents=True, exist_ok=True)
-        if self._config.persistence_dir is not None:
-            self._config.persistence_dir.mkdir(parents=True, exist_ok=True)
         conf = self._directory / "mosquitto.conf"
         conf.write_text(
             render_config(

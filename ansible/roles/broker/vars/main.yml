@@ -6,7 +6,6 @@ broker_list_names:
 broker_base:
   host: "{{ broker_address }}"
   port: "{{ broker_port | int }}"
-  persistence_dir: /var/lib/fleetfed-broker
   tls:
     ca: "{{ broker_files }}/ca.pem"
     cert: /etc/fleetfed/broker/identity/tls/cert.pem

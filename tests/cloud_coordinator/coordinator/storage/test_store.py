@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.postgresql import PostgreSQL
 
+from fleetfed.cloud_coordinator.coordinator.members.withdrawal import withdraw
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
@@ -226,6 +227,21 @@ def test_pruning_old_rounds_keeps_history_and_deletes_messages(store: Coordinato
     assert store.rounds(limit=9) == [ROUND, replace(ROUND, number=2, plan=b"", awaited=frozenset())]
     assert not store.exchanges(2)
     assert store.exchanges(3) == [EXCHANGE]
+
+
+def test_pruning_the_history_keeps_what_a_withdrawal_and_a_rollback_need(store: CoordinatorStore) -> None:
+    store.add_version(replace(VERSION, version=1, origin=Origin.PUBLISHED, source=0, round=0, file=None))
+    for number in range(1, 10):
+        file = b"f" * 32 if number > 6 else None
+        store.open_round(replace(ROUND, number=number, base=number, version=number + 1, outcome="committed"))
+        store.add_version(replace(VERSION, version=number + 1, origin=Origin.ROUND, round=number, file=file))
+        store.count_contributions(EXCHANGE.members if 3 <= number <= 5 else (), number)
+    store.forget_history(below=9)
+    assert [each.number for each in store.rounds(limit=99)] == [9, 5, 3]
+    assert [each.version for each in store.versions(limit=99)] == [10, 9, 8, 5, 3, 1]
+    assert store.history(10).rounds == 9
+    found = withdraw(store, EXCHANGE.members[0].device)
+    assert (found.contributions, found.last_version_without) == (3, 3)
 
 
 def test_byte_costs_are_summed_as_integers(store: CoordinatorStore) -> None:
