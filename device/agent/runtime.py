@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import queue
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -47,6 +48,7 @@ from fleetfed.device.round.state_machine import DeviceState
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.training import decoded
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
@@ -56,6 +58,7 @@ from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.system.fatal import disk_remedy
+from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.system.on_demand import POLL, WAIT, IdleWatch, Workload
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.identity import Identity
@@ -143,7 +146,9 @@ class DeviceRuntime:
         self._uploader = Uploader(self._sender, clock=steady, on_progress=on_upload, chunk=config.broker.chunk)
         self._answers = Answers(identity, store, self._sender, self._uploader, self._clock)
 
-        process = trainer if isinstance(trainer, TrainerProcess) else None
+        process = self._process = trainer if isinstance(trainer, TrainerProcess) else None
+        if process is not None:
+            process.on_reading = partial(self._queue.put, None)
         probes = Probes(None if config.trainer else process)
         self._worker = TrainingWorker(trainer, self._queue.put, probes)
         self._releases = Releases(
@@ -207,6 +212,7 @@ class DeviceRuntime:
         self._systemd = Notifier()
         self._received = 0
         self._stopping = False
+        self._ended = threading.Event()
         self._idle_watch: IdleWatch | None = None
 
     def _make_session(self) -> DeviceSession:
@@ -257,6 +263,7 @@ class DeviceRuntime:
                 goodbye = self._announcer.goodbye_after_disk_failure()
             raise
         finally:
+            self._ended.set()
             self._shared.leave()
             self._readiness.stop()
             self._worker.close()
@@ -280,6 +287,7 @@ class DeviceRuntime:
         if (readiness := self._readiness.start()) is not None:
             self._executor.on_readiness(readiness)
         self._announce_rest()
+        make_thread(partial(decoded.sweep, self._config, self._ended), name="sweep").start()
         self._session.start()
         self._shared.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
@@ -330,6 +338,7 @@ class DeviceRuntime:
                 assert_never(item)
         self._check_clock()
         self._fire_timers()
+        self._report_reading()
         self._announce_rest()
         self._announcer.announce_changes()
         # An update that cannot be sent, since there is no connection, holds up nothing else.
@@ -502,6 +511,14 @@ class DeviceRuntime:
         self._status.mark_changed()
         self._telemetry.report_soon()
         self._presence.held_back = release.held_back
+
+    def _report_reading(self) -> None:
+        """Tell operators which examples are left out, and the gateway that the training time starts late."""
+        if (process := self._process) is not None:
+            is_late = process.reads_long and self._executor.machine.state is DeviceState.TRAINING
+            unusable, is_full = (0, False) if self._readiness.paused else process.left_out
+            is_late = is_late and self._disclosure.allowed >= Disclosure.AMOUNT
+            self._announcer.report_reading(unusable, is_full=is_full, is_late=is_late)
 
     def _announce_rest(self) -> None:
         """Announce that the device rests, or is ready again. A busy device first sends its update."""

@@ -8,7 +8,7 @@ from typing import Final
 from fleetfed.device.config import StopAs
 from fleetfed.device.link.sender import Sender
 from fleetfed.shared.node.presence import OwnPresence
-from fleetfed.shared.wire.messages import MemberState, Presence
+from fleetfed.shared.wire.messages import READING_DATA, MemberState, Presence
 from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import Verb
 
@@ -81,6 +81,14 @@ class Announcer:
         if abs(work_time - before) > (max(before / 4, _TIMING_NOISE) if before and work_time else 0):
             self._presence.work_time = work_time
             self.announce_changes()
+
+    def report_reading(self, unusable: int, *, is_full: bool, is_late: bool) -> None:
+        """Record for `announce_changes` what the last reading left out, and whether one delays the training."""
+        presence = self._presence
+        presence.skipped = "unusable_examples" if unusable else "oldest_examples" if is_full else ""
+        presence.unusable = unusable
+        if presence.transfer in ("", READING_DATA):
+            presence.transfer = READING_DATA if is_late else ""
 
     def report_transfer(self, transfer: str, progress: Progress | None) -> None:
         """Log and announce the progress of a long ``download`` or ``upload``; None when it ends."""

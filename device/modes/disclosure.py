@@ -49,8 +49,8 @@ FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
     Presence: _classify(
         "state since software clock_offset problem failure failure_round transfer transfer_percent labels "
         "session connection serial until node_serial on_demand tasks format",
-        amount="work_time",
-        content="held_back",
+        amount="work_time skipped",
+        content="held_back unusable",
     ),
     Telemetry: _classify(
         "started sent received model_version rounds reasons rejected participations most",

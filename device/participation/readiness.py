@@ -268,7 +268,7 @@ class Conditions:
         stamp = sources.stamp(self._data)
         if stamp != self._stamp:
             assert self._data.path is not None
-            self._examples = sources.read_fingerprints(self._data, self._data.path)
+            self._examples = sources.read_fingerprints(self._data, self._data.path)[-self._data.max_examples :]
             self._stamp = stamp
             self._count()
         self._check_known_examples()

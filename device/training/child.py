@@ -28,8 +28,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from fleetfed.device.config import DeviceConfig
+from fleetfed.device.training.decoded import with_cache
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import Signals, Trainer, Work
+from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import memory, plugins, progress
 
@@ -69,12 +71,15 @@ class Heartbeat(NamedTuple):
         steps: the value of `progress.steps`.
         processor: CPU time so far, in seconds.
         resident, peak: resident memory now and at most, in bytes.
+        is_reading, left_out: as in `Reading`, for the current work.
     """
 
     steps: int = 0
     processor: float = 0.0
     resident: int = 0
     peak: int = 0
+    is_reading: bool = False
+    left_out: tuple[int, bool] | None = None
 
 
 class Returned(NamedTuple):
@@ -171,7 +176,9 @@ class _Server:
                 message.configure_logging()
                 for directory in message.search_path:
                     plugins.search_in(directory)
-                trainer = trainers.setdefault(message.config.state, cache(partial(make_trainer, message.config)))
+                trainer = trainers.setdefault(
+                    message.config.state, cache(partial(make_trainer, with_cache(message.config)))
+                )
                 continue
             reply = self._do(message, trainer)
             # The device ends this process with SIGKILL, which would lose what the user's code has printed.
@@ -179,6 +186,7 @@ class _Server:
                 sys.stdout.flush()
             self._working = False
             self._send_heartbeat()
+            READING.left_out = None
             try:
                 self._send(reply)
             except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -225,7 +233,8 @@ class _Server:
 
     def _send_heartbeat(self) -> None:
         peak = round(memory.peak_mb() * 1e6)
-        self._send(Heartbeat(progress.steps(), time.process_time(), memory.resident_bytes(), peak))
+        reading = READING.is_active, READING.left_out
+        self._send(Heartbeat(progress.steps(), time.process_time(), memory.resident_bytes(), peak, *reading))
 
     def _send(self, message: object) -> None:
         with self._sending:

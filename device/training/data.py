@@ -15,6 +15,7 @@ from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.reading import READING
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import blocks, part_of
@@ -47,6 +48,7 @@ class TrainingData:
         self._notes: tuple[str, ...] = ()
         self._problem: tuple[DataProblem, str] | None = None
 
+    @READING.timed()
     def read(self, card: ModelCard | None, *, allow_missing: bool = False) -> tuple[Dataset, Dataset]:
         """Return the training and the held-out examples.
 

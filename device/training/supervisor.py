@@ -25,7 +25,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -102,6 +102,9 @@ class TrainerProcess:
         failed: set when the process fails. The caller clears it when it trusts the user's code again.
         resident: memory of the process in bytes; 0 while there is none.
         peak: the most memory that any of the processes held, in bytes.
+        reads_long: whether a heartbeat has found the current work reading examples.
+        left_out: as in `Reading`, for this task.
+        on_reading: called when a heartbeat changes one of these two.
     """
 
     def __init__(self, config: DeviceConfig, directory: Path, slot: ProcessSlot | None = None) -> None:
@@ -112,7 +115,9 @@ class TrainerProcess:
         self._closed = threading.Event()
         self._longest_pause = 0.0
         self.hang_seconds = config.run.hang_seconds
-        self.failed = False
+        self.failed = self.reads_long = False
+        self.left_out = 0, False
+        self.on_reading: Callable[[], None] = lambda: None
         self.resident = self.peak = 0
 
     def run(self, work: Work[_T], signals: Signals) -> _T:
@@ -140,6 +145,8 @@ class TrainerProcess:
             except ProcessClosedError:
                 self._end()
                 raise
+            finally:
+                self.reads_long = False
             self._slot.idle = threading.Timer(IDLE_SECONDS, self._end_if_idle)
             self._slot.idle.daemon = True
             self._slot.idle.start()
@@ -224,6 +231,10 @@ class TrainerProcess:
                 before, process.heartbeat = process.heartbeat, message
                 clock.add_processor_time(message.processor - before.processor)
                 self.resident, self.peak = message.resident, max(self.peak, message.peak)
+                reading = self.reads_long or message.is_reading, message.left_out or self.left_out
+                if reading != (self.reads_long, self.left_out):
+                    self.reads_long, self.left_out = reading
+                    self.on_reading()
                 watch.on_heartbeat(before, message)
             # A process that the user's code forked may keep the socket open.
             elif process.has_ended():

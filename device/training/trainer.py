@@ -84,7 +84,8 @@ class TrainingTask:
             next sum would expose it as this device's.
         correction: A term to add to each gradient, as float32 of shape (parameters,). Only SCAFFOLD simulations set it.
         cancelled: Returns whether to stop without a result. Call it often.
-        until: The end of the plan's training time, on the ``time.monotonic`` clock.
+        until: The end of the plan's training time, on the ``time.monotonic`` clock. ``time_is_up`` adds the time
+            that reading the examples takes.
         time_is_up: Returns whether to stop and return the partial work. Call it after each batch, passing the seconds
             that the trainer needs to finish up.
     """

@@ -27,6 +27,7 @@ from fleetfed.device.training.trainer import (
 )
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.data.reading import READING
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
@@ -63,7 +64,11 @@ class ModelWork:
         """Return the trainer's view of the work."""
         plan = self.plan
         assert plan.model is not None
-        until = min(self.until, self.latest)
+        read = READING.seconds
+
+        def until() -> float:
+            return min(self.until + (READING.seconds - read), self.latest)
+
         return TrainingTask(
             training=training,
             eligibility=plan.eligibility,
@@ -74,8 +79,8 @@ class ModelWork:
             since=plan.model.since,
             round=plan.round,
             counted=self.counted,
-            until=until,
-            time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= until,
+            until=until(),
+            time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= until(),
         )
 
     def compare(self, trainer: Trainer, task: TrainingTask, *, reserved: float = 0.0) -> Comparison | None:

@@ -31,8 +31,8 @@ class DataConfig:
             are the model's inputs and must be numeric.
         ignore: The names of table columns that are not inputs, such as a timestamp.
         shape: The shape to which images are resized, or audio is cut. Defaults to the model's input shape, or to the
-            first file's shape if ``processing`` is set.
-        sample_rate: The sample rate that audio files must have, in Hz. 0 accepts any rate that all of them share.
+            files' usual shape if ``processing`` is set.
+        sample_rate: The sample rate that audio files must have, in Hz. 0 selects the rate that most of them have.
         holdout: The fraction of examples that is held out for evaluation and never used for training.
         seed: The random seed for the holdout split. With the same seed, an example always goes into the same set.
         scale: The scale factor for inputs. 0 selects 1/255 for uint8 data, unless the model takes raw values, and 1
@@ -41,7 +41,8 @@ class DataConfig:
             reading. For data with sample weights, it is ``(x, y, w) -> (x, y, w)``.
         max_examples: The maximum number of examples. This is a constant, not a setting.
         allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
-        max_mib: The memory limit for the data, in MiB. Larger datasets are rejected.
+        cache: The directory for decoded files. This is not a setting.
+        max_mib: The memory limit for the data, in MiB. A larger source yields its newest examples.
     """
 
     path: Path | None = None
@@ -60,6 +61,7 @@ class DataConfig:
     processing: Annotated[str, Length(0, 200)] = ""
     max_examples: int = field(default=10_000_000, metadata=INTERNAL)
     allow_missing: bool = field(default=False, metadata=INTERNAL)
+    cache: Path | None = field(default=None, metadata=INTERNAL)
     max_mib: Annotated[int, Range(1, 1 << 20)] = 512
 
     def __post_init__(self) -> None:

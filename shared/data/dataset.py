@@ -11,8 +11,8 @@ become float32 batch by batch, times `Dataset.scale`. So a device holds one comp
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cached_property
-from typing import Any, Final
+from functools import cached_property, partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -20,18 +20,16 @@ from numpy.typing import DTypeLike, NDArray
 from fleetfed.shared.data import files, fingerprints, functions, inputs, sources
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.files import MIB, size_error
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.reading import READING
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.weights import fit_weights
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.arrays import Array, blocks, join
+from fleetfed.shared.model.arrays import Array, ExamplesError, blocks, join
 from fleetfed.shared.model.card import ModelCard
 
 Indices = NDArray[np.integer[Any]]
-
-_BOOKKEEPING: Final = 32
-"""Bytes for each example that the split and the order of training take at most."""
 
 
 class Dataset:
@@ -146,8 +144,9 @@ def _scaled(x: Array, scale: float) -> Array:
     return x
 
 
+@READING.timed()
 def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = None) -> Dataset:
-    """Read the configured source and fit it to a model.
+    """Read the configured source and fit it to a model, by the rule in `fleetfed.shared.data.intake`.
 
     Args:
         config: the source.
@@ -155,28 +154,54 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
 
     Raises:
-        DataError: the data is missing, corrupt, too large or does not fit. The message gives location and fix.
+        DataError: the data is missing, or much of it is corrupt or does not fit. The message gives location and fix.
         ConfigError: a setting is wrong.
     """
     targets = Targets(card)
-    content, where = _read(config, targets, arrays)
+    READING.left_out = 0, False
+    content, intake = _read(config, targets, arrays)
+    while True:
+        try:
+            return _fit(content, intake, targets)
+        except ExamplesError as error:
+            intake.skip(error, int((~error.good).sum()))
+            content = content.map(partial(_keep, np.flatnonzero(error.good), in_place=intake.owns_arrays))
+
+
+def _keep(rows: Indices, values: Array, *, in_place: bool) -> Array:
+    """Return these rows. A copy may not fit into the memory."""
+    if not in_place:
+        return values[rows]
+    start = 0
+    for block in blocks(values[: len(rows)]):
+        block[:] = values[rows[start : start + len(block)]]
+        start += len(block)
+    return values[:start]
+
+
+def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
+    config, where, card = intake.config, intake.where, targets.card
     examples = files.count(content, where)
-    size = content.nbytes + _BOOKKEEPING * examples
-    if examples > config.max_examples or size > config.max_mib * MIB:
-        raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB")
+    intake.judge(examples)
     taken = inputs.fit(
         content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
     )
     y = targets.fit(None if _repeats_input(content, card) else content.y, examples, where)
+    w = fit_weights(content.w, card, where)
+    READING.left_out = intake.unusable, intake.is_full
     return Dataset(
         {name: each.x for name, each in taken.items()},
         y,
         tuple(each.scale for each in taken.values()),
         tuple(targets.names),
-        (*content.notes, *targets.notes, *(note for each in taken.values() for note in each.notes)),
+        (
+            *intake.describe(examples),
+            *dict.fromkeys(targets.notes),
+            *(note for each in taken.values() for note in each.notes),
+        ),
         columns=content.columns,
         target_dtype=targets.dtype_of(y),
-        w=fit_weights(content.w, card, where),
+        w=w,
     )
 
 
@@ -186,24 +211,29 @@ def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
     Returns:
         Shape (n, ...); a structured array for several outputs; shape (n, 0) if there are none, or they are the input.
     """
-    content, where = _read(config, Targets(), arrays)
-    examples = files.count(content, where)
+    content, intake = _read(config, Targets(), arrays)
+    examples = files.count(content, intake.where)
+    intake.judge(examples)
     return np.empty((examples, 0)) if content.y is None or _repeats_input(content, None) else content.y
 
 
-def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.Content, str]:
-    """Return the content of a source, and its name for messages."""
+def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.Content, Intake]:
+    """Return the content of a source, and what was left out."""
+    intake = Intake(config, "the arrays" if arrays is not None else config.function or str(config.path))
     if arrays is not None:
-        content, where = functions.as_content(arrays, config, targets, "the arrays"), "the arrays"
+        content = functions.as_content(arrays, config, targets, intake.where)
     elif config.function:
-        content, where = functions.read(config, targets), config.function
+        content = functions.read(intake, targets)
     elif config.path is None:
         raise ConfigError("no data source is configured; set `path` to a file or `function` to module:name")
     else:
-        content, where = sources.read(config, config.path, targets), str(config.path)
+        content, intake.owns_arrays = sources.read(intake, config.path, targets), True
     if config.processing:
-        content, where = functions.process(config, content, targets), f"{where} after {config.processing}"
-    return content, where
+        if intake.unusable:
+            intake.judge(files.count(content, intake.where), final=True)
+        content = functions.process(config, content, targets)
+        intake.where, intake.owns_arrays = f"{intake.where} after {config.processing}", False
+    return content.newest(intake), intake
 
 
 def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:

@@ -6,6 +6,7 @@ The format is detected from a file's first bytes, not from its name. Nothing is 
 from __future__ import annotations
 
 import array
+import errno
 import gzip
 import itertools
 import math
@@ -23,13 +24,13 @@ from fleetfed.shared.data import fingerprints, unsupported
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.text_table import TextTable, first_names, open_text
+from fleetfed.shared.data.text_table import TextTable, first_names, open_text, read_lines
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.system import progress
 
-MIB: Final = 1 << 20
 _GZIP: Final = b"\x1f\x8b"
 _ZIP: Final = (b"PK\3\4", b"PK\5\6")
 _NPY: Final = b"\x93NUMPY"
@@ -55,14 +56,12 @@ class Content(NamedTuple):
     Attributes:
         x: the examples along the first axis, one array for each input of the model. A single one has any name.
         y: their labels, as they were written; a structured array for several outputs; None for none.
-        notes: notes for the user on skipped data.
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
         w: their sample weights; a structured array for weights by output; None for none.
     """
 
     x: dict[str, Array]
     y: Array | None
-    notes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
     w: Array | None = None
 
@@ -70,6 +69,17 @@ class Content(NamedTuple):
     def nbytes(self) -> int:
         """The memory that the arrays take."""
         return sum(part.nbytes for part in (*self.x.values(), self.y, self.w) if part is not None)
+
+    def map(self, change: Callable[[Array], Array]) -> Content:
+        """Return the content with a change applied to each array."""
+        y, w = (None if part is None else change(part) for part in (self.y, self.w))
+        return Content({name: change(part) for name, part in self.x.items()}, y, self.columns, w)
+
+    def newest(self, intake: Intake) -> Content:
+        """Return the last examples that fit into the memory; raise as `count`."""
+        examples = count(self, intake.where)
+        start = intake.surplus(examples, self.nbytes // max(examples, 1))
+        return self.map(lambda part: part[start:])
 
 
 def count(content: Content, where: str) -> int:
@@ -96,13 +106,13 @@ def _count(arrays: dict[str, Array], where: str) -> int:
     return examples
 
 
-def read(config: DataConfig, path: Path, targets: Targets) -> Content:
+def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """Read the examples of one file, or of a pair of files.
 
     Raises:
-        Exception: it is missing, corrupt, too large, or is ambiguous. `data_errors` explains these errors.
+        Exception: it is missing, corrupt or ambiguous. `data_errors` explains these errors.
     """
-    return _reader(path)(config, path, targets)
+    return _reader(path)(intake, path, targets)
 
 
 @contextmanager
@@ -114,12 +124,11 @@ def data_errors(path: Path) -> Iterator[None]:
         raise
     except ConfigError as error:
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
-    except OSError as error:
-        message = f"{error.filename or path}: {error.strerror or error}"
-        raise DataError(
-            DataProblem.MISSING, f"{message}; make sure that the file exists and is readable by this user"
-        ) from error
-    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
+    except (OSError, zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
+        # Libraries also raise OSError for corrupt content.
+        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
+            remedy = "make sure that the file exists and is readable by this user"
+            raise DataError(DataProblem.MISSING, f"{error.filename or path}: {error.strerror}; {remedy}") from error
         raise DataError(
             DataProblem.UNREADABLE,
             f"{path} is corrupt or still being written: {error}. Write it under a temporary name and rename it when "
@@ -168,16 +177,7 @@ def _array_fingerprints(file: IO[bytes], path: Path) -> Fingerprints:
     return fingerprints.of_rows(stream(width))
 
 
-def size_error(where: str, config: DataConfig, what: str) -> DataError:
-    """Return an error for more data than the settings allow."""
-    limit = f"{config.max_mib} MiB or {config.max_examples:,} examples"
-    return DataError(
-        DataProblem.UNREADABLE,
-        f"{where}: the data ({what}) exceeds the limit of {limit}. Raise data.max_mib or use less data",
-    )
-
-
-def _reader(path: Path) -> Callable[[DataConfig, Path, Targets], Content]:
+def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     """Return the function that reads a file.
 
     Raises:
@@ -207,6 +207,12 @@ def unpacked(path: Path) -> IO[bytes]:
     with path.open("rb") as file:
         compressed = file.read(2) == _GZIP
     return cast("IO[bytes]", gzip.open(path) if compressed else path.open("rb"))
+
+
+def count_lines(path: Path) -> int:
+    """Return the number of lines that are not blank, which is much faster than parsing them."""
+    with unpacked(path) as file, open_text(file) as text:
+        return sum(1 for _ in read_lines(text))
 
 
 # --- Arrays -----------------------------------------------------------------------------------------------------------
@@ -308,58 +314,74 @@ def _missing(where: str, names: Sequence[str], name: str, remedy: str) -> Config
     return ConfigError(f"{where}: there is no array {name!r} (found {first_names(sorted(names))}); {remedy}")
 
 
-def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:
+def _read_npz(intake: Intake, path: Path, targets: Targets) -> Content:
     with zipfile.ZipFile(path) as archive:
         names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
         if not names:
             raise ConfigError(unsupported.explain_zip(path, archive.namelist()))
-        reader = _ArrayReader(config)
-        return from_arrays(
-            str(path), names, lambda name: reader.read(archive.open(f"{name}.npy"), f"{path}: {name}"), config, targets
+        return _read_newest(
+            intake,
+            lambda name: (archive.open(f"{name}.npy"), f"{path}: {name}"),
+            lambda get: from_arrays(str(path), names, get, intake.config, targets),
         )
 
 
-def _read_pair(config: DataConfig, path: Path, targets: Targets) -> Content:
-    if config.labels is None and targets.needed:
+def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
+    if labels := intake.config.labels:
+        # This names another format, and rejects a pipe.
+        _reader(labels)
+    elif targets.needed:
         raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
-    reader = _ArrayReader(config)
-    x = {"x": reader.read(unpacked(path), str(path))}
-    if config.labels is None:
-        return Content(x, None)
-    # This names another format, and rejects a pipe.
-    _reader(config.labels)
-    return Content(x, reader.read(unpacked(config.labels), str(config.labels)))
+    return _read_newest(
+        intake,
+        lambda name: (unpacked(Path(name)), name),
+        lambda get: Content({"x": get(str(path))}, get(str(labels)) if labels else None),
+    )
 
 
-class _ArrayReader:
-    """Reads .npy and IDX arrays straight into their final memory, within one limit for all of them."""
+def _read_newest(
+    intake: Intake, open_: Callable[[str], tuple[IO[bytes], str]], collect: Callable[[Callable[[str], Array]], Content]
+) -> Content:
+    """Read the last rows of the arrays that ``collect`` asks for. Their headers tell how many fit into the memory."""
+    lengths, sizes = [], []
 
-    def __init__(self, config: DataConfig) -> None:
-        self._config = config
-        self._used = 0
+    def measure(name: str) -> Array:
+        file, where = open_(name)
+        with file:
+            shape, dtype, _ = _array_header(file, where)
+        if dtype.hasobject:
+            raise ConfigError(
+                f"{where} contains Python objects, which are not safe to load; save numeric arrays instead"
+            )
+        lengths.append(math.prod(shape[:1]))
+        sizes.append(math.prod(shape[1:]) * dtype.itemsize)
+        return np.empty(0)
 
-    def read(self, opened: IO[bytes], where: str) -> Array:
-        """Read the array of an open file, and close it."""
-        with opened as file:
-            shape, dtype, by_column = _array_header(file, where)
-            if dtype.hasobject:
-                raise ConfigError(
-                    f"{where} contains Python objects, which are not safe to load; save numeric arrays instead"
-                )
-            # A header may claim any size.
-            size = math.prod(shape) * dtype.itemsize
-            self._used += size
-            if self._used > self._config.max_mib * MIB:
-                raise size_error(where, self._config, f"{self._used / MIB:.1f} MiB")
-            data, found = np.empty(size, dtype=np.uint8), 0
-            while found < size and (part := file.read(min(MIB, size - found))):
-                data[found : found + len(part)] = np.frombuffer(part, dtype=np.uint8)
-                found += len(part)
+    collect(measure)
+    start = intake.surplus(max(lengths), sum(sizes))
+    return collect(lambda name: _read_array(*open_(name), start))
+
+
+def _read_array(opened: IO[bytes], where: str, start: int) -> Array:
+    """Read an .npy or IDX array from the row ``start`` on, straight into its final memory, and close the file."""
+    with opened as file:
+        shape, dtype, by_column = _array_header(file, where)
+        kept = (max(shape[0] - start, 0), *shape[1:]) if shape else ()
+        size, found = math.prod(shape) * dtype.itemsize, 0
+        data = np.empty(math.prod(kept) * dtype.itemsize, dtype=np.uint8)
+        runs = math.prod(shape[1:]) if by_column and start and size else 1
+        for run in data.reshape(runs, len(data) // runs):
+            # The old rows have negative positions.
+            at = len(run) - size // runs
+            while part := file.read(min(MIB, -at if at < 0 else len(run) - at)):
+                if at >= 0:
+                    run[at : at + len(part)] = np.frombuffer(part, dtype=np.uint8)
+                at, found = at + len(part), found + len(part)
                 progress.advance()
-            if found < size or file.read(1):
-                has = found if found < size else "more"
-                raise ValueError(f"the header of {where} declares {size} bytes of data, but the file contains {has}")
-        return data.view(dtype).reshape(shape, order="F" if by_column else "C")
+        if found < size or file.read(1):
+            has = found if found < size else "more"
+            raise ValueError(f"the header of {where} declares {size} bytes of data, but the file contains {has}")
+    return data.view(dtype).reshape(kept, order="F" if by_column else "C")
 
 
 def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtype[Any], bool]:
@@ -385,9 +407,9 @@ def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtyp
 # --- Text -------------------------------------------------------------------------------------------------------------
 
 
-def _read_table(config: DataConfig, path: Path, targets: Targets) -> Content:
-    with _open_table(config, path, targets) as rows:
-        return rows.read()
+def _read_table(intake: Intake, path: Path, targets: Targets) -> Content:
+    with _open_table(intake.config, path, targets) as rows:
+        return rows.read(intake, count_lines(path) - 1)
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
@@ -446,16 +468,14 @@ class _Rows:
         if not (targets.card and targets.card.inputs and targets.card.inputs[0].columns):
             _check_order(names, table.where)
         self._read = [*self._columns, *self._numbers, *([] if self._weight is None else [self._weight])]
-        self._points = self._commas = False
+        self._commas_lead = 0
 
-    def read(self) -> Content:
-        """Read all rows."""
+    def read(self, intake: Intake, lines: int) -> Content:
+        """Read the newest rows of a table that has this many lines after its header."""
         table, width = self._table, len(self._read)
         values, labels = array.array("f"), array.array("f")
         known = {"": 0.0} if self._label is None else {}
-        most = min(self._config.max_examples, self._config.max_mib * MIB // (values.itemsize * (width + 1)))
-        for line, row in table.rows():
-            progress.advance()
+        for line, row in table.rows(intake.skip, intake.surplus(lines, values.itemsize * (width + 1))):
             label = "" if self._label is None else row[self._label]
             cells = [row[index] for index in self._read]
             try:
@@ -470,46 +490,44 @@ class _Rows:
                 if not (abs(sum(numbers)) <= _LARGEST or self._config.allow_missing):
                     raise ValueError
             except ValueError as error:
-                column, reason = self._diagnose(line, label, cells)
+                column, reason = self._diagnose(line, cells) if label in known else self._wrong_label(line, error)
                 # Truncation affects only the end of a row. An earlier error was in the original data.
                 if table.is_truncated and column == len(table.names) - 1:
                     table.drop_last_row()
-                    break
-                raise reason from error
+                else:
+                    intake.skip(reason)
+                continue
             labels.append(known[label])
             values.extend(numbers)
-            if len(labels) > most:
-                raise size_error(table.where, self._config, f"more than {most} examples")
+        intake.notes += table.notes
         # Inputs and targets are views of the rows.
         rows, inputs = np.frombuffer(values, dtype=np.float32).reshape(-1, width), len(self._columns)
         y = np.frombuffer(labels, dtype=np.float32) if self._label is not None else None
         y = rows[:, inputs : inputs + len(self._numbers)] if self._numbers else y
         w = None if self._weight is None else rows[:, -1]
-        return Content({"x": rows[:, :inputs]}, y, tuple(table.notes), self.names, w)
+        return Content({"x": rows[:, :inputs]}, y, self.names, w)
 
     def _with_points(self, cells: list[str]) -> list[str]:
         """Return the numbers with decimal points; if other characters separate them, they may have decimal commas."""
         text = "\n".join(cells)
-        self._commas |= "," in text
-        self._points |= "." in text
-        if self._commas and self._points:
+        commas, points = "," in text, "." in text
+        self._commas_lead += commas - points
+        if (commas and self._commas_lead <= 0) or (points and self._commas_lead >= 0):
             raise ValueError
-        return text.replace(",", ".").split("\n") if self._commas else cells
+        return [cell.replace(",", ".") for cell in cells] if commas else cells
 
-    def _diagnose(self, line: int, label: str, cells: list[str]) -> tuple[int | None, ConfigError]:
+    def _wrong_label(self, line: int, error: ValueError) -> tuple[int | None, ConfigError]:
+        return self._label, DataError(DataProblem.UNFIT, str(self._table.error(line, str(error), self._label)))
+
+    def _diagnose(self, line: int, cells: list[str]) -> tuple[int | None, ConfigError]:
         """Find out which column's value was rejected, and why; the column is None if it is not a single one."""
         table = self._table
-        if self._label is not None:
-            try:
-                self._targets.number(label)
-            except ValueError as error:
-                return self._label, DataError(DataProblem.UNFIT, str(table.error(line, str(error), self._label)))
         for column, cell in zip(self._read, cells, strict=True):
             spare = table.names[column] if column in self._columns else ""
             wrong = _wrong_number(cell, spare, decimal_commas=table.separator != ",")
             if wrong:
                 return column, table.error(line, wrong, column)
-        if self._commas and self._points:
+        if table.separator != ",":
             mixed = "the file mixes decimal commas and decimal points; use one format for all numbers"
             return None, table.error(line, mixed)
         return None, table.error(line, "the values are too large")

@@ -8,14 +8,16 @@ sequence of such batches. For an autoencoder, ``x`` alone is enough.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
 
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.files import MIB, Content, count, from_arrays, size_error
+from fleetfed.shared.data.files import Content, count, from_arrays
+from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, by_position
@@ -24,16 +26,21 @@ from fleetfed.shared.system.plugins import load_function
 
 _MOST_EMPTY: Final = 1000
 """Batches without examples, one after the other, after which a sensor has no more."""
+_ENDLESS: Final = 100
+"""Times the memory limit after which a function is taken to never return."""
 
 
-def read(config: DataConfig, targets: Targets) -> Content:
+def read(intake: Intake, targets: Targets) -> Content:
     """Call the configured data function, and return its examples.
 
     Raises:
-        DataError: it fails, or gives no examples, or too many.
+        DataError: it fails, or gives no examples, or never ends.
         ConfigError: there is no such function.
     """
+    config = intake.config
     value = _call(config.function)
+    if isinstance(value, tuple) and _is_ragged(value):
+        value = (tuple([part] for part in example) for example in zip(*value, strict=True))
     if isinstance(value, tuple | Mapping | np.ndarray):
         return as_content(value, config, targets, config.function)
     if not isinstance(value, Iterable):
@@ -41,16 +48,41 @@ def read(config: DataConfig, targets: Targets) -> Content:
             DataProblem.UNREADABLE,
             f"{config.function} returned {type(value).__name__}, expected (x, y) or an iterable of (x, y) pairs",
         )
-    return join(_guarded(iter(value), config.function), config, targets, config.function)
+    return join(_guarded(iter(value), config.function), intake, targets)
 
 
-def join(values: Iterable[Any], config: DataConfig, targets: Targets, where: str) -> Content:
-    """Concatenate batches in the forms that a function returns, within the size limits.
+def _is_ragged(parts: tuple[Any, ...]) -> bool:
+    """Return whether these are lists of examples and labels, in which the examples differ in length."""
+    if not parts or not isinstance(parts[0], list) or not all(isinstance(part, list | np.ndarray) for part in parts):
+        return False
+    return len({len(each) if isinstance(each, Sized) else None for each in parts[0]}) > 1
+
+
+def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
+    """Concatenate the newest of the batches, which have the forms that a function returns. Skip those of an odd shape.
 
     Raises:
-        DataError: they differ in shape, or have no examples, or too many.
+        DataError: there are no examples, or too many of them are unusable.
     """
-    return _joined(_batches(values, config, targets, where), where)
+    windows: dict[object, _Window] = {}
+    main = None
+    for batch in _batches(values, intake, targets):
+        form = frozenset(
+            (key, a.shape[1:], key[0] == "y" or a.dtype.kind in "biuf") for key, a in _parts(batch).items()
+        )
+        window = windows.setdefault(form, _Window(batch.columns))
+        window.append(batch, intake)
+        main = window if main is None or window.seen > main.seen else main
+        if window is not main and intake.surplus(window.seen + main.seen, main.size):
+            window.drop(window.held)
+    if main is None:
+        intake.judge(0)
+        raise DataError(DataProblem.MISSING, f"{intake.where}: there are no examples to train on")
+    odd = ConfigError(f"{intake.where} has batches with different shapes; all examples must have the same shape")
+    intake.skip(odd, sum(each.seen for each in windows.values()) - main.seen)
+    content, intake.owns_arrays = main.content().newest(intake), True
+    intake.judge(main.seen, final=intake.is_full)
+    return content
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
@@ -62,7 +94,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
     value = _call(config.processing, x, content.y, *([] if content.w is None else [content.w]))
-    return as_content(value, config, targets, config.processing)._replace(notes=content.notes, columns=content.columns)
+    return as_content(value, config, targets, config.processing)._replace(columns=content.columns)
 
 
 def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
@@ -72,72 +104,82 @@ def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
         raise _failure(reference, error) from error
 
 
-def _batches(values: Iterable[Any], config: DataConfig, targets: Targets, where: str) -> Iterator[Content]:
-    examples = size = empty = 0
+def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterator[Content]:
+    config, where = intake.config, intake.where
+    size = empty = examples = 0
     for item in values:
-        batch = as_content(item, config, targets, where)
-        more = count(batch, where)
-        empty = 0 if more else empty + 1
-        if empty > _MOST_EMPTY:
-            raise DataError(
-                DataProblem.MISSING,
-                f"{where} yields only empty batches; it must return when it has no more data",
-            )
         progress.advance()
-        examples += more
-        size += batch.nbytes
-        # Checked while reading: a sensor's generator may be infinite.
-        if size > config.max_mib * MIB or examples > config.max_examples:
-            raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB so far")
-        yield batch
-
-
-class _Column:
-    """An array that grows in place, so that the batches and their concatenation are never in memory together."""
-
-    def __init__(self, first: Array) -> None:
-        self._data = bytearray()
-        self._dtype, self._shape = first.dtype, first.shape[1:]
-
-    def append(self, batch: Array) -> None:
-        """Add examples; raise `ValueError` or `TypeError` if they are of another shape or kind."""
-        if batch.shape[1:] != self._shape:
-            raise ValueError
-        if (dtype := np.promote_types(self._dtype, batch.dtype)) != self._dtype:
-            self._data, self._dtype = bytearray(self.array().astype(dtype).data), dtype
-        self._data += batch.astype(dtype, copy=False).tobytes()
-
-    def array(self) -> Array:
-        return np.frombuffer(self._data, dtype=self._dtype).reshape(-1, *self._shape)
-
-
-def _joined(batches: Iterator[Content], reference: str) -> Content:
-    columns: dict[tuple[str, str], _Column] = {}
-    batch = None
-    for batch in batches:
-        parts = {("x", name): part for name, part in batch.x.items()}
-        if batch.w is not None:
-            parts["w", ""] = batch.w
-        if batch.y is not None:
-            # pandas keeps text as objects.
-            parts["y", ""] = batch.y.astype(str) if batch.y.dtype.hasobject else batch.y
-        if any(part.dtype.hasobject for part in parts.values()):
-            raise DataError(DataProblem.UNREADABLE, f"{reference}: x has dtype object, expected numbers")
-        if not all(part.size for part in parts.values()):
-            continue
-        columns = columns or {name: _Column(part) for name, part in parts.items()}
+        empty += 1
         try:
-            for name in columns.keys() | parts.keys():
-                columns[name].append(parts[name])
-        except (ValueError, TypeError, KeyError) as error:
-            raise DataError(DataProblem.UNREADABLE, f"{reference} returned batches with different shapes") from error
-    if batch is None:
-        raise DataError(DataProblem.UNREADABLE, f"{reference} returned no batches")
-    if not columns:
-        return batch
-    arrays = {key: each.array() for key, each in columns.items()}
-    x = {name: arrays["x", name] for name in batch.x}
-    return Content(x, arrays.get(("y", "")), columns=batch.columns, w=arrays.get(("w", "")))
+            batch = as_content(item, config, targets, where)
+            examples = count(batch, where)
+        except DataError as error:
+            # It probably has as many examples as the batch before it.
+            intake.skip(error, examples or 1)
+        else:
+            if examples and not all(part.size for part in _parts(batch).values()):
+                intake.skip(ConfigError(f"{where}: an example has no values"), examples)
+            elif examples:
+                empty, size = 0, size + batch.nbytes
+                # pandas keeps text as objects.
+                yield batch.map(lambda part: part.astype(str) if part.dtype.hasobject else part)
+        if config.function and (empty > _MOST_EMPTY or size > _ENDLESS * config.max_mib * MIB):
+            if not size:
+                intake.judge(0)
+            found = "only empty batches" if empty else f"more than {_ENDLESS} times data.max_mib"
+            raise DataError(DataProblem.MISSING, f"{where} yields {found}; it must return when it has no more data")
+
+
+def _parts(batch: Content) -> dict[tuple[str, str], Array]:
+    parts = {("x", name): part for name, part in batch.x.items()} | {("y", ""): batch.y, ("w", ""): batch.w}
+    return {key: part for key, part in parts.items() if part is not None}
+
+
+class _Window:
+    """The newest examples of one shape. It changes in place, so that they are never in memory twice.
+
+    Attributes:
+        seen, held: the number of examples that were appended, and that are still here.
+        size: the bytes of one example.
+    """
+
+    def __init__(self, columns: tuple[str, ...]) -> None:
+        self._columns = columns
+        self._parts: dict[tuple[str, str], tuple[bytearray, np.dtype[Any], tuple[int, ...]]] = {}
+        self.seen = self.held = self.size = 0
+
+    def append(self, batch: Content, intake: Intake) -> None:
+        for key, part in _parts(batch).items():
+            data, before, shape = self._parts.get(key) or (bytearray(), part.dtype, part.shape[1:])
+            try:
+                dtype = np.promote_types(before, part.dtype)
+            except TypeError as error:
+                raise DataError(DataProblem.UNREADABLE, f"{intake.where} has batches with different shapes") from error
+            if dtype != before:
+                data = bytearray(np.frombuffer(data, before).astype(dtype).data)
+            data += part.astype(dtype, copy=False).tobytes()
+            self._parts[key] = data, dtype, shape
+        self.seen, self.held = self.seen + len(part), self.held + len(part)
+        self.size = sum(len(data) for data, _, _ in self._parts.values()) // self.held
+        # Dropping moves all other examples, so it is not done for each batch.
+        if (surplus := intake.surplus(self.held, self.size)) > self.held // 16:
+            self.drop(surplus)
+
+    def drop(self, oldest: int) -> None:
+        for data, _, _ in self._parts.values():
+            cut = len(data) // self.held * oldest
+            # After `del data[:cut]`, Python would copy the rest when it grows.
+            with memoryview(data) as view:
+                view[:-cut] = view[cut:]
+            del data[-cut:]
+        self.held -= oldest
+
+    def content(self) -> Content:
+        arrays = {
+            key: np.frombuffer(data, dtype).reshape(-1, *shape) for key, (data, dtype, shape) in self._parts.items()
+        }
+        x = {name: part for (kind, name), part in arrays.items() if kind == "x"}
+        return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")))
 
 
 def column_names(value: object) -> tuple[str, ...]:
@@ -161,7 +203,7 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         )
         x = x[list(columns)]
     try:
-        arrays = {str(name): np.asarray(part) for name, part in (x.items() if several else [(config.x, x)])}
+        arrays = {str(name): _as_array(part) for name, part in (x.items() if several else [(config.x, x)])}
         examples = next((len(part) for part in arrays.values() if part.ndim), 0)
         for stem, given in ((config.y, y), (config.sample_weight, w)):
             arrays |= _named_parts(stem, by_position(given, examples, len(targets.outputs)))
@@ -174,13 +216,22 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
 
 
+def _as_array(value: Any) -> Array:
+    """Return an array in which a missing number is NaN and not None."""
+    array = np.asarray(value)
+    if array.dtype == object and any(each is None for each in array.flat):
+        with suppress(ValueError, TypeError):
+            return array.astype(np.float32)
+    return array
+
+
 def _named_parts(stem: str, value: Any) -> dict[str, Array]:
     """Return targets or sample weights under the names that they have in an ``.npz``."""
     if isinstance(value, np.ndarray) and value.dtype.names:
         value = {name: value[name] for name in value.dtype.names}
     if isinstance(value, Mapping):
-        return {f"{stem}_{name}": np.asarray(part) for name, part in value.items() if part is not None}
-    return {} if value is None else {stem: np.asarray(value)}
+        return {f"{stem}_{name}": _as_array(part) for name, part in value.items() if part is not None}
+    return {} if value is None else {stem: _as_array(value)}
 
 
 def _call(reference: str, *arguments: Any) -> Any:

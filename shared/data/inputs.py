@@ -10,7 +10,7 @@ import numpy as np
 
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array, check_finite, passes, reshape_examples
+from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, passes, reshape_examples
 from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.table import INT32
 
@@ -127,7 +127,7 @@ def _whole(x: Array, expected: Input, where: str) -> Array:
         found = f"{where}: example {wrong + 1} has values from {x[wrong].min():g} to {x[wrong].max():g}"
         limits = f" from {low:g} to {high:g}" if expected.range else ""
         remedy = "use the same token or category IDs that the model was trained with"
-        raise DataError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {remedy}")
+        raise ExamplesError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {remedy}", good)
     return x
 
 

@@ -5,21 +5,25 @@ Pillow decodes images, and soundfile decodes audio. Both are optional, so they a
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from fleetfed.shared.data import functions
+from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.files import MIB, Content, size_error
+from fleetfed.shared.data.files import Content
+from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
-from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.system import extras
+from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
+from fleetfed.shared.system import extras, progress
 
 IMAGES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
 AUDIO: Final = (".wav", ".flac", ".ogg")
@@ -28,6 +32,9 @@ _DECODERS: Final = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 _MODES: Final = {1: "L", 3: "RGB", 4: "RGBA"}
 _PREVIEW: Final = 64
 """The largest height and width of images while there is no model, so that photos fit into memory."""
+_RECENT: Final = 1000
+_SAMPLE: Final = 31
+"""Headers that are read among the `_RECENT` files, to find the usual sample rate, bit depth and shape."""
 
 Shape = tuple[int, ...]
 
@@ -48,8 +55,9 @@ def listing(directory: Path) -> Iterator[tuple[Path, int, int]]:
         raise error
 
     for parent, directories, names in os.walk(directory, onerror=fail, followlinks=True):
-        directories[:] = sorted(name for name in directories if not name.startswith("."))
+        directories[:] = sorted(name for name in directories if not name.startswith(".") and name != "lost+found")
         for path in sorted(Path(parent, name) for name in names if not name.startswith(".")):
+            progress.advance()
             # An application may delete old files at any time.
             with suppress(FileNotFoundError):
                 if path.is_file():
@@ -62,50 +70,94 @@ def class_names(directory: Path) -> set[str]:
     return {path.parts[0] for path, _, _ in listing(directory) if len(path.parts) > 1 and is_media(path)}
 
 
-def read(config: DataConfig, directory: Path, targets: Targets) -> Content:
-    """Read all files, oldest first. Those that cannot be decoded are skipped, with a note.
+def read(intake: Intake, directory: Path, targets: Targets) -> Content:
+    """Read the newest files, and return their examples oldest first.
 
     Raises:
-        ConfigError: There are no such files, they do not fit together, or the library is not installed.
+        ConfigError: There are no such files, too many are unusable, or the library is not installed.
         OSError: A directory cannot be read.
     """
-    found = [path for path, _, _ in sorted(listing(directory), key=lambda entry: entry[2])]
-    paths = list(filter(is_media, found))
-    kinds = {path.suffix.lower() in IMAGES for path in paths}
-    if not paths:
+    config, found = intake.config, sorted(listing(directory), key=lambda entry: entry[2])
+    cache = Cache(config.cache, "model" if targets.card else "statistics")
+    entries = [entry for entry in found if is_media(entry[0])]
+    if not entries:
         message = f"{directory} is a directory without images, audio files or an example store"
         raise DataError(DataProblem.MISSING, f"{message}. Add examples to it, or set data.path to a file")
-    if len(kinds) > 1:
-        raise ConfigError(f"{directory} has both images and audio files. Keep only the kind that the model takes")
-    unlabeled = [path for path in paths if len(path.parts) == 1]
-    if unlabeled and targets.needed:
-        raise ConfigError(f"{directory / unlabeled[0]} has no class. Move it into a subdirectory named after its class")
-    labeled = targets.needed or (targets.card is None and not unlabeled)
-    decoder = _Images(config, targets) if kinds == {True} else _Audio(config, targets)
-    skipped = [f"{path} is not an image or audio file" for path in found if not is_media(path)]
+    if others := [path for path, _, _ in found if not is_media(path)]:
+        intake.notes.append(f"ignored {len(others)} files that are not images or audio, such as {others[-1]}")
+    # A sample by hash rarely changes when a file is added.
+    sample = sorted((path for path, _, _ in entries[-_RECENT:]), key=key_of)[:_SAMPLE]
+    kind = usual((_Images if path.suffix.lower() in IMAGES else _Audio for path in sample), _Images)
+    decoder = kind(config, targets, [directory / path for path in sample])
+    unlabeled = sum(len(path.parts) == 1 for path, _, _ in entries)
+    labeled = targets.needed or (targets.card is None and unlabeled <= MOST_UNUSABLE * len(entries))
 
-    def batches() -> Iterator[dict[str, Array]]:
-        decoded = False
-        for path in paths:
+    def parts(entry: tuple[Path, int, int]) -> Iterator[dict[str, Array]]:
+        path = directory / entry[0]
+        if labeled and path.parent == directory:
+            raise ConfigError(f"{path} has no class. Move it into a subdirectory named after its class")
+        for number in itertools.count():
+            decode = partial(_decode, decoder, path, number)
+            # A WAV file is smaller than its copy, and as fast to read.
+            part = decode() if path.suffix.lower() == ".wav" else cache.get(entry, (decoder.form, number), decode)
+            if "error" in part:
+                raise ConfigError(f"{path} cannot be decoded: {part['error']}. Replace or remove the file")
+            yield part
+            if not part.get("more"):
+                return
+
+    def newest_first() -> Iterator[dict[str, Array]]:
+        examples = files = padded = 0
+        for entry in reversed(entries):
             try:
-                x = decoder.decode(directory / path)
-            except decoder.errors as error:
-                skipped.append(f"{path} cannot be decoded: {error}")
-            else:
-                decoded = True
-                yield {config.x: x} | ({config.y: np.full(len(x), path.parts[0])} if labeled else {})
-        if not decoded:
-            raise ConfigError(f"{directory} has no usable file: {skipped[-1]}")
+                for part in parts(entry):
+                    x, label = part["x"][::-1], np.array(entry[0].parts[0], dtype=widest)
+                    x = x[: len(x) - intake.surplus(examples + len(x), x[0].nbytes + labeled * label.nbytes)]
+                    examples, padded = examples + len(x), padded + bool(part.get("padded"))
+                    yield {config.x: x} | ({config.y: np.full(len(x), label)} if labeled else {})
+                    if intake.is_full:
+                        break
+                files += 1
+            except (ConfigError, OSError) as error:
+                # A recording probably has as many clips as the others.
+                clips = max(examples // max(files, 1), 1)
+                intake.skip(
+                    error if isinstance(error, ConfigError) else DataError(DataProblem.MISSING, str(error)), clips
+                )
+            if intake.is_full:
+                break
+        cache.delete_unused()
+        if padded:
+            intake.notes.append(f"{padded} of {files} recordings are too short, and were padded with silence")
 
-    content = functions.join(batches(), config, targets, str(directory))
-    notes = [f"{len(skipped)} of {len(found)} files were skipped. For example, {skipped[-1]}"] if skipped else []
-    if isinstance(decoder, _Audio) and decoder.padded:
-        notes.append(f"{decoder.padded} of {len(paths)} recordings are too short, and were padded with silence")
-    return content._replace(notes=tuple(notes))
+    widest = f"U{max((len(path.parts[0]) for path, _, _ in entries if len(path.parts) > 1), default=1)}"
+    return functions.join(newest_first(), intake, targets).map(lambda part: part[::-1])
+
+
+def _decode(decoder: _Images | _Audio, path: Path, number: int) -> dict[str, Array]:
+    """Return a part of a file, or its ``error`` if the content is corrupt. Raise an error that may pass."""
+    # The libraries do not tell a file that cannot be opened from a corrupt one.
+    path.open("rb").close()
+    try:
+        return decoder.decode(path, number)
+    # Decoders raise errors of any type for a corrupt file.
+    except Exception as error:
+        if isinstance(error, ConfigError | MemoryError) or getattr(error, "errno", None):
+            raise
+        return {"error": np.array(str(error))}
+
+
+def _usual_header(read_header: Callable[[Path], Shape], sample: list[Path], fields: int) -> Shape:
+    """Return the most frequent value of each field."""
+    headers = []
+    for path in sample:
+        with suppress(Exception):
+            headers.append(read_header(path))
+    return tuple(usual((each[field] for each in headers), 1) for field in range(fields))
 
 
 def _wanted_shape(config: DataConfig, targets: Targets) -> Shape:
-    """Return the configured shape of an example, or else the model's; nothing if the first file decides."""
+    """Return the configured shape of an example, or else the model's; nothing if the files decide."""
     inputs = targets.card.inputs if targets.card and not config.processing else ()
     return config.shape or (inputs[0].shape if inputs else ())
 
@@ -113,11 +165,8 @@ def _wanted_shape(config: DataConfig, targets: Targets) -> Shape:
 class _Images:
     """Decodes images, and stretches them to one shape, as ``keras.utils.image_dataset_from_directory`` does."""
 
-    def __init__(self, config: DataConfig, targets: Targets) -> None:
+    def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("images", "PIL", purpose="a directory of images")
-        from PIL import Image
-
-        self.errors = OSError, ValueError, SyntaxError, Image.DecompressionBombError
         shape = _wanted_shape(config, targets)
         shape = (*shape, 1) if len(shape) == 2 else shape
         self._channels_first = len(shape) == 3 and shape[0] in _MODES and shape[2] not in _MODES
@@ -126,22 +175,29 @@ class _Images:
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Images need [height, width, 1, 3 or 4 channels]")
         self._is_preview = targets.card is None and not config.processing and not config.shape
-        self._is_deep: bool | None = None
+        self._is_deep, *size, channels = _usual_header(self._header, sample, 4)
+        self._shape = self._shape or (*(min(each, _PREVIEW) if self._is_preview else each for each in size), channels)
+        self.form = self._shape, self._channels_first, self._is_deep, self._is_preview
 
-    def decode(self, path: Path) -> Array:
-        """Return a batch of one image: uint8, or float32 for gray images of more than eight bits."""
+    @staticmethod
+    def _header(path: Path) -> Shape:
+        from PIL import ExifTags, Image
+
+        with Image.open(path, formats=_DECODERS) as image:
+            # The method of a PNG image would decode it.
+            is_turned = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1) > 4
+            size = image.size if is_turned else image.size[::-1]
+            return image.mode[0] in "IF", *size, 1 if Image.getmodebase(image.mode) == "L" else 3
+
+    def decode(self, path: Path, _: int) -> dict[str, Array]:
+        """Return as ``x`` a batch of one image: uint8, or float32 for gray images of more than eight bits."""
         from PIL import Image, ImageOps
 
         with Image.open(path, formats=_DECODERS) as opened:
+            # Converting these to bytes would clip them at 255.
+            if (is_deep := opened.mode[0] in "IF") != self._is_deep:
+                raise ConfigError(f"{path} has a different bit depth than the other images. Convert them to one depth")
             image = ImageOps.exif_transpose(opened)
-        # Converting these to bytes would clip them at 255.
-        is_deep = image.mode[0] in "IF"
-        if self._is_deep not in (None, is_deep):
-            raise ConfigError(f"{path} has a different bit depth than the other images. Convert them to one depth")
-        self._is_deep = is_deep
-        if not self._shape:
-            size = (min(each, _PREVIEW) if self._is_preview else each for each in (image.height, image.width))
-            self._shape = (*size, 1 if Image.getmodebase(image.mode) == "L" else 3)
         height, width, channels = self._shape
         # Without averaging, a preview has the same pixel statistics as the image.
         resample = Image.Resampling.NEAREST if self._is_preview else Image.Resampling.BILINEAR
@@ -149,48 +205,57 @@ class _Images:
         image = image.convert("RGBA") if image.mode == "P" else image
         image = image.convert("F" if is_deep else _MODES[channels]).resize((width, height), resample)
         pixels = np.broadcast_to(np.asarray(image).reshape(1, height, width, -1), (1, *self._shape))
-        return np.moveaxis(pixels, -1, 1) if self._channels_first else pixels
+        return {"x": np.moveaxis(pixels, -1, 1) if self._channels_first else pixels}
 
 
 class _Audio:
     """Decodes recordings, and cuts them into clips of one length."""
 
-    def __init__(self, config: DataConfig, targets: Targets) -> None:
+    def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("audio", "soundfile", purpose="a directory of audio files")
-        import soundfile
-
-        self.errors = OSError, ValueError, soundfile.SoundFileError
-        self.padded = 0
-        self._config, self._rate = config, config.sample_rate
         shape = _wanted_shape(config, targets)
         shape = (*shape, 1) if len(shape) == 1 else shape
         self._channels_first = len(shape) == 2 and shape[0] < shape[1]
         self._shape: Shape = () if len(shape) != 2 else shape[::-1] if self._channels_first else shape
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Audio needs [samples] or [samples, channels]")
+        rate, frames, channels = _usual_header(self._header, sample, 3)
+        self._rate, self._shape = config.sample_rate or rate, self._shape or (frames, channels)
+        self.form = self._shape, self._channels_first, self._rate
 
-    def decode(self, path: Path) -> Array:
-        """Return a recording's complete clips, or one padded clip: float32 from -1 to 1."""
+    @staticmethod
+    def _header(path: Path) -> Shape:
         import soundfile
 
         with soundfile.SoundFile(path) as file:
-            if file.frames * file.channels * 4 > self._config.max_mib * MIB:
-                raise size_error(str(path), self._config, f"{file.frames:,} samples")
-            samples: Array = file.read(dtype="float32", always_2d=True)
-            rate = file.samplerate
+            return file.samplerate, file.frames or 1, file.channels
+
+    def decode(self, path: Path, number: int) -> dict[str, Array]:
+        """Return one part of a recording, counted from its end. The whole may not fit into the memory.
+
+        Returns:
+            As ``x`` complete clips or one ``padded`` clip, float32 from -1 to 1; and whether there are ``more`` parts.
+        """
+        import soundfile
+
+        length, channels = self._shape
+        with soundfile.SoundFile(path) as file:
+            if file.samplerate != self._rate:
+                message = f"{path} has a sample rate of {file.samplerate} Hz, expected {self._rate} Hz"
+                raise DataError(DataProblem.UNFIT, f"{message}. Resample the recordings to the model's rate")
+            step = max(BLOCK_VALUES // length, 1) * length
+            end = max(file.frames // length, 1) * length - number * step
+            start = file.seek(max(end - step, 0))
+            samples: Array = file.read(end - start, dtype="float32", always_2d=True)
         if not len(samples):
             raise ValueError("it has no samples")
-        self._rate, self._shape = self._rate or rate, self._shape or samples.shape
-        length, channels = self._shape
-        if rate != self._rate:
-            message = f"{path} has a sample rate of {rate} Hz, expected {self._rate} Hz"
-            raise DataError(DataProblem.UNFIT, f"{message}. Resample the recordings to the rate that the model takes")
         if channels == 1:
             samples = samples.mean(axis=1, keepdims=True)
         if samples.shape[1] != channels:
             message = f"{path}: expected {channels} channels, found {samples.shape[1]}"
             raise DataError(DataProblem.UNFIT, f"{message}. If data.processing computes features, set data.shape")
-        if len(samples) < length:
-            samples, self.padded = np.pad(samples, ((0, length - len(samples)), (0, 0))), self.padded + 1
+        if padded := len(samples) < length:
+            samples = np.pad(samples, ((0, length - len(samples)), (0, 0)))
         clips = samples[: len(samples) // length * length].reshape(-1, length, channels)
-        return clips.transpose(0, 2, 1) if self._channels_first else clips
+        x = clips.transpose(0, 2, 1) if self._channels_first else clips
+        return {"x": x, "padded": np.array(padded), "more": np.array(start > 0)}

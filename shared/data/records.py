@@ -9,10 +9,11 @@ import itertools
 import json
 import re
 import zlib
+from collections import Counter
 from collections.abc import Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -21,53 +22,81 @@ from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.text_table import MAX_LINE, first_names, open_text
+from fleetfed.shared.data.text_table import first_names, open_text, read_lines
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.system import extras
 
-_PARQUET: Final = b"PAR1\x15"
+_PARQUET: Final = b"PAR1\x15", b"PAR1\0"
 _JSON_LINES: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{ *"')
 _PANDAS_INDEX: Final = re.compile(r"__index_level_\d+__")
 _PARQUET_ROWS: Final = 256
+_FEWEST_ROWS: Final = 8
+"""Lines in a batch, so that a bad one is in the minority."""
 
-_Columns = dict[str, Array]
-"""Consecutive rows: for each column an array of shape (k, ...)."""
+
+class _Column(NamedTuple):
+    """Consecutive cells.
+
+    Attributes:
+        values: shape (k, ...).
+        odd: the rows whose cell has another shape or type than most. Their values mean nothing.
+        is_stray: whether only a few rows have this key.
+    """
+
+    values: Array
+    odd: tuple[int, ...] = ()
+    is_stray: bool = False
+
+
+_Columns = dict[str, _Column]
 
 
 def is_records(path: Path) -> bool:
     """Return whether a path is a Parquet or JSON Lines file."""
     head = _head(path) if path.is_file() else b""
-    return head.startswith(_PARQUET) or _JSON_LINES.match(head) is not None
+    # Only the name is left if the first line is corrupt.
+    by_name = bool(head) and not {".jsonl", ".ndjson"}.isdisjoint(path.suffixes)
+    return by_name or head.startswith(_PARQUET) or _JSON_LINES.match(head) is not None
 
 
-def read(config: DataConfig, path: Path, targets: Targets) -> Content:
-    """Read all rows.
+def read(intake: Intake, path: Path, targets: Targets) -> Content:
+    """Read the newest rows.
 
     Raises:
         ConfigError: A column is missing or unusable, or the library is not installed.
         OSError, ValueError: The file is corrupt.
     """
-    notes: list[str] = []
-    with closing(_batches(path, config.ignore, notes)) as batches:
-        first = next(batches, None)
-        if first is None:
-            raise ConfigError(f"{path} has no complete rows. Add examples to it")
-        layout = _Layout(first, config, targets, str(path))
-        content = functions.join(map(layout.arrange, itertools.chain([first], batches)), config, targets, str(path))
-    return content._replace(notes=tuple(notes), columns=layout.scalars)
+    layout = _read_layout(intake.config, path, targets)
+    with closing(_batches(path, intake, layout.size)) as batches:
+        arranged = filter(None, (layout.arrange(each, intake) for each in batches))
+        return functions.join(arranged, intake, targets)._replace(columns=layout.scalars)
 
 
 def read_columns(config: DataConfig, path: Path, targets: Targets) -> tuple[str, ...]:
     """Return the names of the input columns if each holds one number, and else nothing; raise as `read`."""
-    with closing(_batches(path, config.ignore, [])) as batches:
-        return next((_Layout(first, config, targets, str(path)).scalars for first in batches), ())
+    return _read_layout(config, path, targets).scalars
 
 
-def read_fingerprints(path: Path, ignore: tuple[str, ...]) -> Fingerprints:
+def _read_layout(config: DataConfig, path: Path, targets: Targets) -> _Layout:
+    intake = Intake(config, str(path))
+    with closing(_batches(path, intake)) as batches:
+        for first in batches:
+            return _Layout(_common(first), config, targets, str(path))
+    intake.judge(0)
+    raise ConfigError(f"{path} has no complete rows. Add examples to it")
+
+
+def _common(columns: _Columns) -> dict[str, Array]:
+    return {name: each.values for name, each in columns.items() if not each.is_stray}
+
+
+def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
     """Return a fingerprint of each row; raise as `read`."""
-    found = [fingerprints.combine(map(_fingerprints, columns.values())) for columns in _batches(path, ignore, [])]
+    batches = map(_common, _batches(path, Intake(config, str(path))))
+    found = [fingerprints.combine(map(_fingerprints, columns.values())) for columns in batches]
     return np.concatenate([np.empty(0, dtype=np.uint32), *found])
 
 
@@ -84,9 +113,10 @@ class _Layout:
     Attributes:
         scalars: The columns that are stacked into the only input, in the model's order. It is empty if each input has
             its own column.
+        size: The bytes that an example's inputs take.
     """
 
-    def __init__(self, first: _Columns, config: DataConfig, targets: Targets, where: str) -> None:
+    def __init__(self, first: dict[str, Array], config: DataConfig, targets: Targets, where: str) -> None:
         self._config, self._where, card = config, where, targets.card
         names = {name.casefold(): name for name in first}
         labels = [names.get(name.casefold()) for name in targets.in_order(config.label_columns)]
@@ -120,11 +150,25 @@ class _Layout:
                     "the column that holds the input"
                 )
             self._inputs = [config.x]
+        self.size = 4 * len(self.scalars) or sum(first[n][0].size * min(first[n].itemsize, 4) for n in self._inputs)
 
-    def arrange(self, columns: _Columns) -> dict[str, Array]:
-        """Return a batch by the names of an ``.npz``."""
-        if missing := [name for name in (*self._inputs, *self._labels, *self._named) if name not in columns]:
-            raise ConfigError(f"{self._where}: some rows have no {missing[0]!r}. Give all rows the same keys")
+    def arrange(self, columns: _Columns, intake: Intake) -> dict[str, Array] | None:
+        """Return the usable rows of a batch by the names of an ``.npz``; None if there are none."""
+        names = (*self._inputs, *self._labels, *self._named)
+        good = np.ones(len(next(iter(columns.values())).values), dtype=np.bool_)
+        for name in names:
+            if odd := list(columns[name].odd if name in columns else range(len(good))):
+                found = f"the values or lists in column {name!r} are missing or differ in length or type"
+                remedy = f"Give them one shape. If the model does not need the column, set ignore = [{name!r}]"
+                intake.skip(ConfigError(f"{self._where}: {found}. {remedy}"), int(good[odd].sum()))
+                good[odd] = False
+        try:
+            return self._arrange({name: columns[name].values[good] for name in names}) if good.any() else None
+        except (ConfigError, ValueError) as error:
+            intake.skip(ConfigError(str(error)), int(good.sum()))
+            return None
+
+    def _arrange(self, columns: dict[str, Array]) -> dict[str, Array]:
         inputs = {name: self._numbers(name, columns[name]) for name in self._inputs}
         if self.scalars:
             inputs = {self._config.x: np.stack(list(inputs.values()), axis=1, dtype=np.float32)}
@@ -148,84 +192,105 @@ def _head(path: Path) -> bytes:
         return file.read(64)
 
 
-def _batches(path: Path, ignore: tuple[str, ...], notes: list[str]) -> Generator[_Columns]:
-    ignored = {name.casefold() for name in ignore}
-    if _head(path).startswith(_PARQUET):
-        yield from _parquet(path, ignored)
-        return
-    rows: list[dict[str, Any]] = []
-    size = 0
-    for row, characters in _json_rows(path, notes):
-        rows.append({name: value for name, value in row.items() if name.casefold() not in ignored})
-        size += characters
-        if size > BLOCK_VALUES:
-            yield _json_columns(rows, path)
-            rows, size = [], 0
-    if rows:
-        yield _json_columns(rows, path)
+def _batches(path: Path, intake: Intake, size: int = 0) -> Generator[_Columns]:
+    """Yield the rows. With the ``size`` of an example, pass over those that are too old to fit into the memory."""
+    ignored = {name.casefold() for name in intake.config.ignore}
+    reader = _parquet if _head(path).startswith(_PARQUET) else _json
+    yield from filter(None, reader(path, ignored, intake, size))
 
 
-def _json_rows(path: Path, notes: list[str]) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield each line's object and length."""
+def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
+    start = intake.surplus(files.count_lines(path), size) if size else 0
+    rows, characters = [], 0
     with files.unpacked(path) as file, open_text(file) as text:
-        for number, line in enumerate(iter(lambda: text.readline(MAX_LINE), ""), start=1):
-            if not line.strip():
-                continue
+        for number, line in itertools.islice(read_lines(text), start, None):
             try:
                 row = json.loads(line)
-            except ValueError:
+            except (ValueError, RecursionError):
                 row = None
             if isinstance(row, dict):
-                yield row, len(line)
-            elif not line.endswith("\n") and len(line) < MAX_LINE:
-                notes.append(f"line {number} is incomplete and was skipped")
+                rows.append(row)
+                characters += len(line)
+            elif line.endswith("\n"):
+                intake.skip(ConfigError(f"{path}: line {number} is not a JSON object. Write one example on each line"))
             else:
-                raise ConfigError(f"{path}: line {number} is not a JSON object. Write one example on each line")
+                intake.notes.append(f"line {number} is incomplete and was skipped")
+            if characters > BLOCK_VALUES and len(rows) >= _FEWEST_ROWS:
+                yield _json_columns(rows, ignored)
+                rows, characters = [], 0
+    yield _json_columns(rows, ignored)
 
 
-def _json_columns(rows: list[dict[str, Any]], path: Path) -> _Columns:
-    columns = {}
-    for name in dict.fromkeys(key for row in rows for key in row):
-        cells = [row.get(name) for row in rows]
-        # A missing number becomes NaN, and a missing string becomes empty. Later checks name the example.
-        absent = "" if any(isinstance(cell, str) for cell in cells) else np.nan
-        try:
-            columns[name] = np.array([absent if cell is None else cell for cell in cells])
-        except ValueError as error:
-            raise _ragged(path, name) from error
-    return columns
+def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
+    return {
+        name: _stack([row.get(name) for row in rows])._replace(is_stray=count <= MOST_UNUSABLE * len(rows))
+        for name, count in Counter(key for row in rows for key in row).items()
+        if name.casefold() not in ignored
+    }
 
 
-def _parquet(path: Path, ignored: set[str]) -> Iterator[_Columns]:
+def _stack(cells: list[Any], dtype: Any = None) -> _Column:
+    """Return cells as one array of their usual shape and type."""
+
+    def convert(cell: Any) -> Array:
+        with suppress(ValueError, TypeError):
+            return np.array(cell, dtype)
+        return np.array(None)
+
+    def form(cell: Array) -> tuple[tuple[int, ...], str]:
+        return cell.shape, "f" if cell.dtype.kind in "biu" else cell.dtype.kind
+
+    # No class name is longer, and one long text would widen all cells.
+    cells = [cell[:101] if isinstance(cell, str) else cell for cell in cells]
+    if form(whole := convert(cells))[1] == "f":
+        return _Column(whole)
+    given = {row: convert(cell) for row, cell in enumerate(cells) if cell is not None}
+    shape, kind = usual(map(form, given.values()), ((), "f"))
+    good = {row: cell for row, cell in given.items() if form(cell) == (shape, kind)}
+    # A missing number becomes NaN, which statistics count. A missing string becomes empty.
+    absent = next(iter(good.values())) if shape else np.array("" if kind == "U" else np.nan)
+    odd = tuple(row for row in range(len(cells)) if row not in good and (shape or row in given))
+    return _Column(np.stack([good.get(row, absent) for row in range(len(cells))]), odd)
+
+
+def _parquet(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
     extras.require("parquet", "pyarrow", purpose=f"the Parquet file {path}")
     from pyarrow import parquet
 
-    with parquet.ParquetFile(path) as file:
+    # Without a buffer, a whole row group is read at once.
+    with parquet.ParquetFile(path, buffer_size=1 << 16, pre_buffer=False) as file:
         names = file.schema_arrow.names
         names = [name for name in names if name.casefold() not in ignored and not _PANDAS_INDEX.fullmatch(name)]
-        for batch in file.iter_batches(_PARQUET_ROWS, columns=names, use_threads=False):
-            yield {name: _parquet_column(batch.column(name), path, name) for name in names}
+        start, end = intake.surplus(file.metadata.num_rows, size) if size else 0, 0
+        for group in range(file.num_row_groups):
+            at, end = end, end + file.metadata.row_group(group).num_rows
+            try:
+                for batch in file.iter_batches(_PARQUET_ROWS, [group], names, use_threads=False) if end > start else ():
+                    if at + len(batch) > start:
+                        yield {name: _parquet_column(batch.column(name)) for name in names}
+                    at += len(batch)
+            except (OSError, ValueError) as error:
+                message = f"{path}: row group {group + 1} is corrupt: {str(error).strip()!r}. Write the file again"
+                intake.skip(ConfigError(message), end - max(at, start))
 
 
-def _parquet_column(column: Any, path: Path, name: str) -> Array:
+def _parquet_column(cells: Any) -> _Column:
     """Return an Arrow array in its own dtype, with an axis for each level of lists."""
     import pyarrow
     from pyarrow import types
 
-    shape = [len(column)]
+    column, shape = cells, [len(cells)]
     while types.is_list(column.type) or types.is_large_list(column.type) or types.is_fixed_size_list(column.type):
         lengths = column.value_lengths().unique().to_pylist()
-        if len(lengths) != 1 or not lengths[0]:
-            raise _ragged(path, name)
-        shape.append(lengths[0])
+        shape.append(lengths[0] if len(lengths) == 1 else 0)
         column = column.flatten()
     if types.is_dictionary(column.type):
         column = column.dictionary_decode()
+    if types.is_decimal(column.type) or (types.is_boolean(column.type) and column.null_count):
+        column = column.cast(pyarrow.float64())
+    if not all(shape) or (len(shape) > 1 and column.null_count):
+        return _stack(cells.to_pylist(), column.drop_null().to_numpy(zero_copy_only=False).dtype)
     if column.type in (pyarrow.string(), pyarrow.large_string()):
-        return np.array(column.fill_null("").to_pylist()).reshape(shape)
-    return np.reshape(column.to_numpy(zero_copy_only=False), shape)
-
-
-def _ragged(path: Path, name: str) -> ConfigError:
-    remedy = f"Pad them to one shape. If the model does not need the column, set ignore = [{name!r}]"
-    return ConfigError(f"{path}: the lists in column {name!r} are missing or differ in length. {remedy}")
+        texts = column.fill_null("").cast(pyarrow.large_binary()).to_pylist()
+        return _Column(np.array([each.decode(errors="replace") for each in texts]).reshape(shape))
+    return _Column(np.reshape(column.to_numpy(zero_copy_only=False), shape))

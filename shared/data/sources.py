@@ -14,22 +14,23 @@ from fleetfed.shared.data import files, functions, media, records, store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import ModelCard, Task
 
 
-def read(config: DataConfig, path: Path, targets: Targets) -> Content:
+def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """Read the examples at a path.
 
     Raises:
-        DataError: They are missing, corrupt, too large or ambiguous.
+        DataError: They are missing, corrupt or ambiguous.
     """
     with files.data_errors(path):
         if store.is_store(path):
-            return functions.join(store.batches(path), config, targets, str(path))
+            return functions.join(store.batches(path, intake), intake, targets)
         reader = media.read if path.is_dir() else records.read if records.is_records(path) else files.read
-        return reader(config, path, targets)
+        return reader(intake, path, targets)
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
@@ -72,7 +73,7 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
                 entries = (entry for entry in media.listing(path) if media.is_media(entry[0]))
                 return np.fromiter((zlib.crc32(repr(entry).encode()) for entry in entries), dtype=np.uint32)
             if records.is_records(path):
-                return records.read_fingerprints(path, config.ignore)
+                return records.read_fingerprints(config, path)
             return files.read_fingerprints(path)
     except DataError as error:
         raise ValueError(str(error)) from error

@@ -6,6 +6,7 @@ stays in no log. A reader blocks writers, so it reads a few examples in each tra
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import sqlite3
@@ -20,7 +21,8 @@ import msgpack
 import numpy as np
 
 from fleetfed.shared.data.fingerprints import Fingerprints
-from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 
 FILE: Final = "examples.db"
@@ -38,7 +40,8 @@ LOCK_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
 _DAY: Final = 86_400
 _BATCH_BYTES: Final = 1 << 20
-_EVERY_EXAMPLE: Final = "FROM examples WHERE time >= ?"
+_LONGEST_GAP: Final = 100_000
+"""Ids that are tried in vain after which no more examples are expected."""
 
 
 def is_store(path: Path) -> bool:
@@ -69,7 +72,7 @@ def oldest_kept(connection: sqlite3.Connection) -> float:
     return float(time.time() - days * _DAY) if days else -math.inf
 
 
-def batches(directory: Path) -> Iterator[dict[str, Array]]:
+def batches(directory: Path, intake: Intake) -> Iterator[dict[str, Array]]:
     """Yield the examples that have not expired, oldest first, as the arrays that an ``.npz`` would have.
 
     Raises:
@@ -77,29 +80,61 @@ def batches(directory: Path) -> Iterator[dict[str, Array]]:
     """
     with _reading(directory) as connection:
         # Examples that are added meanwhile are left for the next reading, which therefore ends.
-        [(end,)] = connection.execute("SELECT max(id) FROM examples").fetchall()
+        oldest = oldest_kept(connection)
+        [(end,)] = connection.execute("SELECT max(id) FROM examples WHERE +time >= ?", (oldest,)).fetchall()
         query = "SELECT id, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
-        last, count, oldest = 0, 1, oldest_kept(connection)
-        while rows := connection.execute(query, (last, end, oldest, count)).fetchall():
-            last, count = rows[-1][0], 1 + _BATCH_BYTES // len(rows[0][1])
-            examples = [unpack(packed) for _, packed in rows]
-            yield {name: np.stack([each[name] for each in examples]) for name in examples[0]}
+        last, found, count = 0, 0, 1
+        corrupt = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
+        while last < min(end or 0, found + _LONGEST_GAP):
+            try:
+                rows = connection.execute(query, (last, end, oldest, count)).fetchall()
+            except sqlite3.DatabaseError as error:
+                if getattr(error, "sqlite_errorname", "") != "SQLITE_CORRUPT":
+                    raise
+                # Single steps find the end of a corrupt page.
+                rows, count = [(last + 1, b"")] * (count == 1), 1
+            else:
+                # A corrupt id ends a query early.
+                last += not rows
+            examples = []
+            for number, packed in rows:
+                last = max(number, last + 1)
+                try:
+                    examples.append(unpack(packed))
+                    found, count = last, min(count + 1, 1 + _BATCH_BYTES // len(packed))
+                except ValueError:
+                    intake.skip(corrupt)
+            for form, group in itertools.groupby(examples, lambda each: {name: a.shape for name, a in each.items()}):
+                alike = list(group)
+                yield {name: np.stack([each[name] for each in alike]) for name in form}
     if not last:
         raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
 
 
 def stamp(directory: Path) -> tuple[Any, ...]:
     """Return a value that changes when examples are added, are deleted or expire; raise as `batches`."""
-    with _reading(directory) as connection:
-        query = f"SELECT count(*), max(id), max(time) {_EVERY_EXAMPLE}"
-        return tuple(connection.execute(query, (oldest_kept(connection),)).fetchone())
+    return tuple(_select(directory, "count(*), max(id), max(time)"))
 
 
 def fingerprints(directory: Path) -> Fingerprints:
     """Return a number that identifies each example, without reading its arrays; raise as `batches`."""
+    return _select(directory, "id, time")
+
+
+def _select(directory: Path, columns: str) -> Fingerprints:
+    """Return a checksum of each row of a query about the examples that have not expired."""
     with _reading(directory) as connection:
-        rows = connection.execute(f"SELECT id, time {_EVERY_EXAMPLE}", (oldest_kept(connection),))
-        return np.fromiter((zlib.crc32(repr(row).encode()) for row in rows), dtype=np.uint32)
+
+        def run(hint: str) -> Fingerprints:
+            query = f"SELECT {columns} FROM examples {hint} WHERE time >= ?"  # noqa: S608 - constants
+            rows = connection.execute(query, (oldest_kept(connection),))
+            return np.fromiter((zlib.crc32(repr(row).encode()) for row in rows), dtype=np.uint32)
+
+        try:
+            return run("")
+        except sqlite3.DatabaseError:
+            # The examples may be intact if only the index is corrupt.
+            return run("NOT INDEXED")
 
 
 @contextmanager

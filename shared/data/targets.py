@@ -9,7 +9,16 @@ import numpy as np
 
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array, blocks, check_finite, join, part_of, passes, reshape_examples
+from fleetfed.shared.model.arrays import (
+    Array,
+    ExamplesError,
+    blocks,
+    check_finite,
+    join,
+    part_of,
+    passes,
+    reshape_examples,
+)
 from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536
@@ -41,6 +50,7 @@ class Targets:
         self.notes: list[str] = []
         self._classes = self._output.classes if self._output else _MOST_LABELS
         self._ignored = self._output.ignore_class if self._output else None
+        self._one_too_high = 0
         self._numbers = {name.strip().casefold(): number for number, name in enumerate(self.names)}
 
     @property
@@ -53,11 +63,11 @@ class Targets:
         """Return whether a label names a class; else labels are numbers, one or several for each example."""
         return self._output is None or self._output.task is Task.CLASSIFICATION
 
-    def number(self, label: object, *, remedy: str = "") -> float:
+    def number(self, label: object, *, remedy: str = "", count: int = 1) -> float:
         """Return the class of one label: an integer, also as ``5.0``, or a class's name.
 
         Without a model it may be any other number too, which is returned as it is. ``remedy`` replaces the advice for
-        an index that is out of range.
+        an index that is out of range. ``count`` is the number of examples with this label.
 
         Raises:
             ValueError: the model has no such class. The message lists its classes.
@@ -72,6 +82,7 @@ class Targets:
         if value != value or not value.is_integer():
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
         if not 0 <= value < self._classes and value != self._ignored:
+            self._one_too_high += count * (value == self._classes)
             remedy = remedy or (
                 "if your labels start at 1, subtract 1 from each"
                 if value == self._classes
@@ -130,7 +141,7 @@ class Targets:
                 raise DataError(DataProblem.UNFIT, f"{message} {names}; use an .npz file with an array y_NAME for each")
             own = {each.name: Targets(self.card, each) for each in self.outputs}
             return join({name: own[name].fit(part_of(y, name), examples, f"{where}: {name}") for name in own})
-        if y.dtype == object and all(isinstance(each, str) for each in y.flat):
+        if y.dtype == object and any(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.
             y = y.astype(str)
         return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
@@ -163,7 +174,7 @@ class Targets:
         shape = (self._output.target_shape if self._output else None) or ()
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
-        elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and _one_of_each(y):
+        elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and self._is_one_hot(y, where):
             y = np.concatenate([block.argmax(axis=-1).astype(np.uint16) for block in blocks(y)])
         if y.dtype.kind == "b":
             y = y.view(np.int8)
@@ -174,17 +185,34 @@ class Targets:
             message = f"{where}: the labels have dtype {y.dtype} and shape {y.shape}, expected {wanted}"
             raise DataError(DataProblem.UNREADABLE, message)
         if y.dtype.kind in "iuf" and _are_below(y, self._classes, self._ignored):
+            self._check_first_class(y, where)
             return y if shape else y.astype(np.int32, copy=False)
         # Only distinct labels are looked at one by one.
-        distinct, first, places = np.unique(y.ravel(), return_index=True, return_inverse=True)
-        numbers = np.empty(len(distinct))
+        distinct, first, places, counts = np.unique(y.ravel(), True, True, True)
+        numbers, message = np.full(len(distinct), np.nan), ""
         for index, label in enumerate(distinct):
+            text = label.decode("utf-8", "replace") if isinstance(label, bytes) else label
             try:
-                numbers[index] = self.number(label.decode("utf-8", "replace") if isinstance(label, bytes) else label)
+                numbers[index] = self.number(text, count=counts[index])
             except ValueError as error:
-                example = int(first[index]) // math.prod(shape) + 1
-                raise DataError(DataProblem.UNFIT, f"{where}: example {example}: {error}") from error
+                message = message or f"{where}: example {int(first[index]) // math.prod(shape) + 1}: {error}"
+        if message:
+            self._check_first_class(numbers[places], where)
+            raise ExamplesError(DataProblem.UNFIT, message, passes(numbers[places].reshape(y.shape), np.isfinite))
         return (numbers.astype(np.int32) if self.card else _packed(numbers))[places].reshape(y.shape)
+
+    def _check_first_class(self, y: Array, where: str) -> None:
+        """Reject labels that start at 1. Skipping the highest would leave all other examples in a wrong class."""
+        if self._one_too_high > max(1, y.size / self._classes / 4) and y.all():
+            found = f"the label {self._classes} is not one of the model's classes (0 to {self._classes - 1})"
+            raise DataError(DataProblem.UNFIT, f"{where}: {found}; if your labels start at 1, subtract 1 from each")
+
+    def _is_one_hot(self, y: Array, where: str) -> bool:
+        good = passes(y, lambda block: _is_binary(block) & (block.sum(axis=-1, keepdims=True) == 1))
+        if self.card and good.any() and not good.all():
+            message = f"{where}: example {int(np.argmin(good)) + 1}: the label is not one-hot; mark exactly one class"
+            raise ExamplesError(DataProblem.UNFIT, message, good)
+        return bool(y.size and good.all())
 
     def _as_numbers(self, y: Array, where: str) -> Array:
         """Return as many numbers for each example as the model's target has."""
@@ -202,9 +230,8 @@ class Targets:
         if several and not (good := passes(found, _is_binary)).all():
             wrong = int(np.argmin(good))
             message = f"{where}: example {wrong + 1}: the labels {found[wrong].ravel()[:6].tolist()} are not binary"
-            raise DataError(
-                DataProblem.UNFIT, f"{message}; use 1 for each class that the example belongs to, and 0 for all others"
-            )
+            remedy = "use 1 for each class that the example belongs to, and 0 for all others"
+            raise ExamplesError(DataProblem.UNFIT, f"{message}; {remedy}", good)
         return found
 
 
@@ -227,7 +254,3 @@ def _are_below(numbers: Array, limit: int, ignored: int | None = None) -> bool:
 
 def _is_binary(values: Array) -> Array:
     return np.asarray((values == 0) | (values == 1))
-
-
-def _one_of_each(y: Array) -> bool:
-    return bool(y.size and passes(y, lambda block: _is_binary(block) & (block.sum(axis=-1, keepdims=True) == 1)).all())

@@ -1,11 +1,11 @@
 """Stream CSV files in the common encodings and with the common separators.
 
 Anything unambiguous is accepted: a byte order mark, semicolons, blank lines, comments, a repeated header in joined
-files, or a last line truncated by a power cut. Everything else is rejected with file, line, column and remedy::
+files, or a last line truncated by a power cut. Any other row is reported with file, line, column and remedy::
 
     with path.open("rb") as file, decoded(file) as text:
         table = TextTable(str(path), text, key="label")
-        for line, cells in table.rows(): ...
+        for line, cells in table.rows(on_error): ...
 """
 
 from __future__ import annotations
@@ -13,16 +13,20 @@ from __future__ import annotations
 import codecs
 import csv
 import io
+import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import IO, Any, BinaryIO, Final, TextIO, cast
 
 from fleetfed.shared.data.unsupported import USE_FUNCTION
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import progress
 
 MAX_LINE: Final = 16 << 20
 """Characters of the longest line, so that a file without line breaks cannot fill the memory."""
-_MOST_NOTES: Final = 8
+_MOST_LINES: Final = 100
+"""Lines of one row. A quotation mark that stays open for longer belongs to a torn line."""
 _SEPARATORS: Final = ",;\t|"
 _CELL_ERROR: Final = re.compile(r"#(N/?A|NV|[A-Z0/]+[!?])")
 """Text in a spreadsheet's cell that could not be computed. It begins like a comment."""
@@ -57,6 +61,28 @@ def open_text(file: IO[bytes]) -> TextIO:
     return io.TextIOWrapper(cast("BinaryIO", file), encoding=encoding, errors="fleetfed-latin1")
 
 
+def read_lines(text: TextIO) -> Iterator[tuple[int, str]]:
+    """Yield the number and text of each line that is not blank. A null byte replaces text that is lost or too long."""
+    for number in itertools.count(1):
+        progress.advance()
+        try:
+            line = rest = text.readline(MAX_LINE)
+            while len(rest) == MAX_LINE and not rest.endswith("\n"):
+                line, rest = "\0\n", text.readline(MAX_LINE)
+        except EOFError:
+            # A compressed log has no end marker while it is written.
+            yield number, "\0"
+            return
+        if not line:
+            return
+        if not line.isspace():
+            yield number, line
+
+
+def _reject(error: ConfigError) -> None:
+    raise error
+
+
 class TextTable:
     """A CSV table whose column names are read at once, and whose rows are streamed.
 
@@ -70,7 +96,7 @@ class TextTable:
     Attributes:
         names: the column names, without surrounding whitespace.
         separator: the cell separator.
-        notes: notes for the user on skipped data.
+        notes: a note for the user if the last line is incomplete.
 
     Raises:
         ConfigError: it is not text, or has no such column.
@@ -78,15 +104,12 @@ class TextTable:
 
     def __init__(self, where: str, text: TextIO, *, key: str, remedy: str = "", needed: bool = True) -> None:
         self.where = where
-        self._text = text
         self.notes: list[str] = []
         self.separator = ""
         self.names: list[str] = []
         self._line = 0
-        self._last = ""
         self._whole = True
-        self._has_row_names: bool | None = None
-        self._lines = self._read_lines()
+        self._lines = read_lines(text)
         self._read_header(key, remedy, needed=needed)
 
     def column(self, name: str) -> int | None:
@@ -102,24 +125,17 @@ class TextTable:
             raise ConfigError(f"{self.where}: columns {places} have the same name, {name!r}; make the names unique")
         return found[0] if found else None
 
-    def rows(self) -> Iterator[tuple[int, list[str]]]:
+    def rows(
+        self, on_error: Callable[[ConfigError], None] = _reject, start: int = 0
+    ) -> Iterator[tuple[int, list[str]]]:
         """Yield each row's line number and cells, as many as there are names.
 
-        Raises:
-            ConfigError: a row has more or fewer cells, or a closing quotation mark is missing.
+        Args:
+            on_error: called for a row that is torn or has more or fewer cells. By default, the error is raised.
+            start: the number of lines to pass over.
         """
-        reader, taken = self._reader(self._lines), 0
-        while True:
-            try:
-                cells = next(reader, None)
-            except csv.Error as error:
-                raise self.error(self._line, f"{error}; fix or remove the line") from error
-            if cells is None:
-                return
-            lines, taken = reader.line_num - taken, reader.line_num
-            # A cell may have line breaks. One that is never closed includes all text up to the file's end.
-            if lines > 1 and (len(cells) != len(self.names) or '"' not in self._last):
-                raise self.error(self._line - lines + 1, "a closing quotation mark is missing; fix or remove the line")
+        named = 0
+        for text, cells in self._records(itertools.islice(self._lines, start, None), on_error):
             if not cells or _is_comment(cells[0]) or (not cells[0].strip() and not "".join(cells).strip()):
                 continue
             # Files that were joined have their header more than once.
@@ -128,30 +144,64 @@ class TextTable:
             if len(cells) == len(self.names) + 1 and not cells[-1].strip():
                 # Some loggers end every line but the header with a separator.
                 del cells[-1]
-            if self._has_row_names is None:
-                # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
-                quoted = self._last.startswith('"') and self._last.count('"') < 2 * len(cells)
-                self._has_row_names = quoted and len(cells) == len(self.names) + 1
-                if not self._has_row_names and len(cells) == len(self.names) + 1:
-                    counts = (
-                        f"the number of values ({len(cells)}) does not match the number of columns ({len(self.names)})"
-                    )
-                    remedy = "If the first value is a row name, as in R, start the header with a separator"
-                    raise self.error(self._line, f"{counts}; fix or remove the line. {remedy}")
-            if self._has_row_names:
-                del cells[0]
-            if len(cells) != len(self.names):
-                if self.is_truncated:
-                    self.drop_last_row()
-                    return
+            # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
+            extra = len(cells) - len(self.names)
+            named += (extra == 1 and text.startswith('"') and text.count('"') < 2 * len(cells)) - (extra == 0)
+            if extra == (named > 0):
+                yield self._line, cells[extra:]
+            elif self.is_truncated and extra <= 0:
+                self.drop_last_row()
+            else:
                 counts = f"the number of values ({len(cells)}) does not match the number of columns ({len(self.names)})"
-                raise self.error(self._line, f"{counts}; fix or remove the line")
-            yield self._line - lines + 1, cells
+                hint = ". If the first value is a row name, as in R, start the header with a separator"
+                on_error(self.error(self._line, f"{counts}; fix or remove the line{hint if extra == 1 else ''}"))
+
+    def _records(
+        self, lines: Iterator[tuple[int, str]], on_error: Callable[[ConfigError], None]
+    ) -> Iterator[tuple[str, list[str]]]:
+        """Yield each row's text and cells. A cell may have line breaks, but a torn one must not swallow other rows."""
+        again: deque[tuple[int, str]] = deque()
+        taken: list[tuple[int, str]] = []
+
+        cells: list[str]
+
+        def feed() -> Iterator[str]:
+            while len(taken) < _MOST_LINES and (line := again.popleft() if again else next(lines, None)):
+                taken.append(line)
+                yield line[1]
+
+        while True:
+            taken.clear()
+            try:
+                cells, wrong = next(self._reader(feed()), []), ""
+            except csv.Error as error:
+                cells, wrong = [], str(error)
+            if not taken:
+                return
+            text = "".join(line for _, line in taken)
+            self._line, self._whole = taken[0][0], taken[0][1].endswith("\n")
+            # After a power cut some file systems hold zeros where the last lines were to be.
+            if "\0" in text:
+                wrong = "the line is corrupt (null bytes) or too long"
+            elif len(taken) > 1 and (
+                len(cells) != len(self.names) or text.count('"') % 2 or self._has_row(taken[1:-1])
+            ):
+                wrong = "a closing quotation mark is missing"
+            if not wrong:
+                yield text, cells
+            elif self.is_truncated:
+                self.drop_last_row()
+            else:
+                on_error(self.error(self._line, f"{wrong}; fix or remove the line"))
+                again.extendleft(reversed(taken[1:]))
+
+    def _has_row(self, lines: list[tuple[int, str]]) -> bool:
+        return any(line.count(self.separator) == len(self.names) - 1 for _, line in lines)
 
     def lines(self) -> Iterator[str]:
         """Yield the text of each row, without an unnamed first column: pandas numbers the rows again there."""
-        for line in self._lines:
-            if line.strip() and not _is_comment(line):
+        for _, line in self._lines:
+            if not _is_comment(line):
                 yield (line if self.names[0] else line.partition(self.separator)[2]).strip()
 
     @property
@@ -161,44 +211,24 @@ class TextTable:
 
     def drop_last_row(self) -> None:
         """Note that the last row is incomplete and was not used."""
-        self._note(f"line {self._line} is incomplete and was skipped")
+        self.notes.append(f"line {self._line} is incomplete and was skipped")
 
     def error(self, line: int, text: str, column: int | None = None) -> ConfigError:
         """Return an error with its location."""
         at = "" if column is None else f", column {self.names[column]!r}"
         return ConfigError(f"{self.where}: line {line}{at}: {text}")
 
-    def _note(self, text: str) -> None:
-        if len(self.notes) < _MOST_NOTES:
-            self.notes.append(text)
-
     def _reader(self, lines: Iterator[str]) -> Any:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True)
 
-    def _read_lines(self) -> Iterator[str]:
-        while line := self._text.readline(MAX_LINE):
-            self._line += 1
-            self._whole = line.endswith("\n")
-            if "\0" in line:
-                if not self.names:
-                    unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
-                    raise self.error(self._line, f"{unknown}. If the file is intact, {USE_FUNCTION}")
-                # After a power cut some file systems hold zeros where the last lines were to be.
-                while line and not line.endswith("\n"):
-                    line = self._text.readline(MAX_LINE)
-                self._note(f"line {self._line} is corrupt (null bytes) and was skipped")
-            elif len(line) == MAX_LINE:
-                raise self.error(
-                    self._line, f"the line is longer than {MAX_LINE} characters, so this is not a CSV file"
-                )
-            else:
-                self._last = line
-                yield line
-
     def _read_header(self, key: str, remedy: str, *, needed: bool) -> None:
         told = ""
-        for line in self._lines:
-            text = line.strip()
+        for number, line in self._lines:
+            # A logger whose first write was lost starts again after the zeros.
+            self._line, text = number, line.lstrip("\0").strip()
+            if "\0" in (text or line):
+                unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
+                raise self.error(number, f"{unknown}. If the file is intact, {USE_FUNCTION}")
             if text.startswith("PK\x03\x04"):
                 raise ConfigError(f"{self.where} is a workbook or an archive, not a text table; save it as CSV")
             # Excel writes and expects this line if the separator differs from that of the system locale.

@@ -6,7 +6,7 @@ import numpy as np
 
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array, check_finite, join, passes, reshape_examples
+from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, join, passes, reshape_examples
 from fleetfed.shared.model.card import ModelCard, Output, weight_feeds
 
 
@@ -35,7 +35,7 @@ def fit_weights(w: Array | None, card: ModelCard | None, where: str) -> Array | 
 def _fit(w: Array, outputs: list[Output], where: str) -> Array:
     if not (good := passes(check_finite(w, where), lambda block: block >= 0)).all():
         message = f"{where}: example {int(np.argmin(good)) + 1} has a negative weight"
-        raise DataError(DataProblem.UNFIT, f"{message}; use 0 for an example that should not count")
+        raise ExamplesError(DataProblem.UNFIT, f"{message}; use 0 for an example that should not count", good)
     steps = {each.steps for each in outputs}
     shapes = [(), *(steps - {()} if len(steps) == 1 else ())]
     for shape in shapes:

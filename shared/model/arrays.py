@@ -19,6 +19,22 @@ BLOCK_VALUES: Final = 1 << 18
 """Values that are worked on at once, so that no temporary array is as large as the data."""
 
 
+class ExamplesError(DataError):
+    """Raised if single examples are unusable.
+
+    Attributes:
+        good: whether each example passed the check, shape (n,).
+    """
+
+    def __init__(self, problem: DataProblem, message: str, good: Array) -> None:
+        super().__init__(problem, message)
+        self.good = good
+
+    def __reduce__(self) -> tuple[type[DataError], tuple[DataProblem, str]]:
+        """Leave a child process without the array."""
+        return DataError, (self.problem, str(self))
+
+
 def blocks(values: Array) -> Iterator[Array]:
     """Yield views of consecutive examples, each with about `BLOCK_VALUES` values."""
     step = max(1, BLOCK_VALUES // max(1, math.prod(values.shape[1:])))
@@ -93,7 +109,7 @@ def check_finite(values: Array, what: str) -> Array:
             f"too large{f' ({others + 1} examples are affected)' if others else ''}; remove the invalid examples or "
             "fill in the values"
         )
-        raise DataError(DataProblem.UNREADABLE, message)
+        raise ExamplesError(DataProblem.UNREADABLE, message, good)
     return values
 
 

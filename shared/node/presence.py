@@ -26,7 +26,7 @@ class OwnPresence:
         problem: why the member takes no part at present, although it is connected; no round waits for it then.
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its latest model.
-        failure, failure_round, work_time, transfer, transfer_percent: as in `MemberStatus`.
+        failure, failure_round, work_time, transfer, transfer_percent, skipped, unusable: as in `MemberStatus`.
         node_serial, on_demand, tasks: as in `Presence`.
     """
 
@@ -45,6 +45,8 @@ class OwnPresence:
         self.held_back = ""
         self.failure, self.failure_round = "", 0
         self.work_time = 0
+        self.skipped = ""
+        self.unusable = 0
         self.transfer = ""
         self.transfer_percent = 0
         self.node_serial = 0
@@ -96,6 +98,8 @@ class OwnPresence:
             held_back=self.held_back if state is not MemberState.LOST else "",
             failure=self.failure,
             failure_round=self.failure_round,
+            skipped=self.skipped if state is not MemberState.LOST else "",
+            unusable=self.unusable if state is not MemberState.LOST else 0,
             work_time=self.work_time,
             transfer=self.transfer if connected else "",
             transfer_percent=self.transfer_percent if connected else 0,

@@ -677,6 +677,9 @@ class MemberState(StrEnum):
     """The broker's word (last will): the connection broke."""
 
 
+READING_DATA: Final = "reading"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
     """State of a member, as it reports it to its gateway and the gateway passes it on to operators.
@@ -693,8 +696,11 @@ class MemberStatus:
         held_back: why applications on a device do not get its latest model, as a stable label; empty if they do.
         work_time: milliseconds that a device needs for the whole work of a plan, about, from its last training; 0 for
             unknown, and once it has a privacy ledger, since that tells how many examples it has.
-        transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link; else empty.
+        transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link;
+            ``reading`` during a training that reading the examples has delayed; else empty.
         transfer_percent: the part of it that is done.
+        skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
+        unusable: the number of unusable examples; 0 if the policy withholds it.
         labels: a device's own labels.
     """
 
@@ -709,6 +715,8 @@ class MemberStatus:
     work_time: Millis = 0
     transfer: Annotated[str, Length(0, 40)] = ""
     transfer_percent: Annotated[int, Range(0, 100)] = 0
+    skipped: Annotated[str, Length(0, 40)] = ""
+    unusable: Count = 0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
 
     def status_fields(self) -> dict[str, Any]:

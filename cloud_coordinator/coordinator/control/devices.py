@@ -17,7 +17,7 @@ from fleetfed.shared.control.replies import DeviceCounts, DevicePage, DeviceRow
 from fleetfed.shared.version import OTHER_FORMAT, VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import READING_DATA, MemberState
 
 _PAGE: Final = 100_000
 """Largest page in bytes before compression, so that devices with any labels fit into one packet."""
@@ -32,12 +32,16 @@ Key = tuple[int, str, str]
 """Sort key of a device: 0 if it has a problem, else 1; its site; its id."""
 
 
+def _reasons(device: DeviceSummary) -> tuple[str, ...]:
+    return device.reason, device.problem, device.held_back, device.failure, device.skipped
+
+
 def _matches(query: ListDevices, device: DeviceSummary) -> bool:
     return (
         (not query.site or query.site == device.site)
         and (not query.state or query.state == device.state)
         and (not query.outcome or query.outcome == device.outcome)
-        and (not query.reason or query.reason in (device.reason, device.problem, device.held_back, device.failure))
+        and (not query.reason or query.reason in _reasons(device))
         and (not query.labels or query.labels.items() <= device.labels.items())
     )
 
@@ -54,7 +58,10 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
     if device.held_back:
         found.append(f"latest model held back: {device.held_back}")
     if device.transfer and device.state is not MemberState.LOST:
-        found.append(f"{device.transfer}: {device.transfer_percent} %")
+        is_reading = device.transfer == READING_DATA
+        found.append("delayed by reading its data" if is_reading else f"{device.transfer}: {device.transfer_percent} %")
+    if device.skipped:
+        found.append(f"skips: {device.skipped}{f' ({device.unusable})' if device.unusable else ''}")
     if device.id in quarantined:
         found.append("quarantined")
     return found
@@ -118,7 +125,7 @@ def list_devices(
                 if after is None or key > after:
                     yield key, gateway, device
 
-    reasons = (device.reason or device.problem or device.held_back or device.failure for device in found)
+    reasons = (next(filter(None, _reasons(device)), "") for device in found)
     counts = DeviceCounts(
         state=_most_common(map(attrgetter("state"), found)),
         outcome=_most_common(map(attrgetter("outcome"), found)),

@@ -79,6 +79,8 @@ def test_policy_and_ledger_determine_which_fields_are_redacted(
 ) -> None:
     assert allowed_disclosure(policy, spending) is allowed
     amount, content = allowed >= Disclosure.AMOUNT, allowed >= Disclosure.CONTENT
+    skips = redact(Presence(state=MemberState.READY, session=1, skipped="unusable_examples", unusable=3), allowed)
+    assert (bool(skips.skipped), bool(skips.unusable)) == (amount, content)
     presence = Presence(state=MemberState.READY, session=1, work_time=5, held_back="model_worse")
     assert (bool(redact(presence, allowed).work_time), bool(redact(presence, allowed).held_back)) == (amount, content)
     assert redact(replace(presence, held_back="model_crashes"), allowed).held_back == "model_crashes"

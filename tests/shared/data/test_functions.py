@@ -105,7 +105,7 @@ def test_processing_function_is_applied_to_loaded_inputs(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"function": "sensor_of_this_test:endless", "max_mib": 20}, "exceeds the limit"),
+        ({"function": "sensor_of_this_test:endless", "max_mib": 1}, "it must return"),
         ({"function": "sensor_of_this_test:endless_nothing"}, "only empty batches"),
         ({"function": "sensor_of_this_test:uneven"}, "3 examples, but 'labels' has length 2"),
         ({"function": "sensor_of_this_test:ragged"}, "all examples must have the same shape"),

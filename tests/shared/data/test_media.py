@@ -74,12 +74,13 @@ def test_unusable_media_files_are_skipped_and_counted(tmp_path: Path) -> None:
         read(tmp_path, 2, 2)
     for name in ("half.png", "notes.txt", ".hidden.png"):
         (tmp_path / "cat" / name).write_bytes(b"\x89PNG")
-    with pytest.raises(DataError, match=r"no usable file: cat/half\.png cannot be decoded"):
+    with pytest.raises(DataError, match=r"cat/half\.png cannot be decoded"):
         read(tmp_path, 2, 2)
-    write_image(tmp_path / "cat/whole.png", RED)
-    data = read(tmp_path, 2, 2)
-    assert len(data) == 1
-    assert data.notes[0].startswith("2 of 3 files were skipped. For example, cat/half.png")
+    for name in "abc":
+        write_image(tmp_path / f"cat/{name}.png", RED)
+    skipped, ignored = read(tmp_path, 2, 2).notes
+    assert skipped.startswith(f"skipped 1 unusable of 4 examples, such as {tmp_path}/cat/half.png")
+    assert ignored.endswith("cat/notes.txt")
 
 
 def test_only_an_autoencoder_takes_files_without_a_class(tmp_path: Path) -> None:

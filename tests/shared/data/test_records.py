@@ -71,11 +71,6 @@ def test_invalid_record_table_is_rejected_with_the_reason(write: Write, columns:
         load(write(columns), card(shape=(2,)))
 
 
-def test_record_file_above_the_size_limit_is_rejected(write: Write) -> None:
-    with pytest.raises(DataError, match="exceeds the limit"):
-        load(write({"x": [[0] * 1000] * 300}, max_mib=1))
-
-
 def test_parquet_preserves_uint8_and_reports_a_truncated_file(tmp_path: Path) -> None:
     path, pixels = tmp_path / "table", pyarrow.array(X.reshape(6, 4).tolist(), pyarrow.list_(pyarrow.uint8(), 4))
     parquet.write_table(pyarrow.table({"x": pixels, "label": Y}), path)
@@ -85,12 +80,12 @@ def test_parquet_preserves_uint8_and_reports_a_truncated_file(tmp_path: Path) ->
         load(DataConfig(path=path), card())
 
 
-def test_only_the_last_line_of_json_may_be_incomplete(tmp_path: Path) -> None:
+def test_incomplete_last_line_of_json_does_not_count_as_unusable(tmp_path: Path) -> None:
     path, text = tmp_path / "log.jsonl.gz", b'{"a": 1, "label": 0}\n\n{"label": 1, "a": 2.5}\n{"a": 3, "lab'
     path.write_bytes(gzip.compress(text))
     data = load(DataConfig(path=path))
     assert (data.x.tolist(), data.notes) == ([[1], [2.5]], ("line 4 is incomplete and was skipped",))
-    path.write_bytes(text + b'\n{"a": 4, "label": 0}\n')
+    path.write_bytes(text + b"\n")
     with pytest.raises(DataError, match="line 4 is not a JSON object"):
         load(DataConfig(path=path))
 

@@ -105,3 +105,13 @@ def test_devices_of_an_offline_gateway_get_an_offline_note() -> None:
 def test_invalid_page_cursor_is_rejected() -> None:
     with pytest.raises(CommandError):
         ask(after="d-07")
+
+
+def test_devices_that_skip_examples_have_a_note_and_are_found_by_its_reason() -> None:
+    skips = "unusable_examples"
+    devices = device("a"), device("b", skipped=skips), device("c", skipped=skips, unusable=3, transfer="reading")
+    found = list_devices({"g": DeviceList(devices=devices)}, ListDevices(reason=skips), away=(), quarantined=(), now=1)
+    assert [row.notes for row in found.devices] == [
+        ("skips: unusable_examples",),
+        ("delayed by reading its data", "skips: unusable_examples (3)"),
+    ]

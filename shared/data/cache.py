@@ -1,0 +1,77 @@
+"""Keep decoded images and audio on disk, because the training process ends between rounds.
+
+An entry is written once, when its file is first read. A reading deletes the entries that it did not use, so the memory
+limit bounds the cache too. A missing or corrupt entry only costs time, so nothing is synced.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.data import store
+from fleetfed.shared.model.arrays import Array
+
+_RESERVE: Final = 256 << 20
+"""Bytes of the disk that stay free for models and updates."""
+
+
+def key_of(value: object) -> str:
+    """Return a name that changes with a value, such as a file's path, size and modification time."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:24]
+
+
+class Cache:
+    """The entries of one reading.
+
+    Args:
+        root: the cache's directory; None to keep nothing.
+        use: the name of the readings that replace each other's entries.
+    """
+
+    def __init__(self, root: Path | None, use: str) -> None:
+        self._root, self._use = root, use
+        self._unused = {path.name for path in root.glob(f"*.{use}")} if root else set()
+
+    def get(self, file: object, form: object, decode: Callable[[], dict[str, Array]]) -> dict[str, Array]:
+        """Return the arrays of a file in a form; call ``decode`` unless they are stored."""
+        if self._root is None:
+            return decode()
+        path = self._root / f"{key_of(file)}.{key_of(form)}.{self._use}"
+        self._unused.discard(path.name)
+        with suppress(OSError, ValueError):
+            data = path.read_bytes()
+            if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
+                return store.unpack(data[4:])
+        arrays = decode()
+        with suppress(OSError):
+            self._root.mkdir(mode=0o700, exist_ok=True)
+            if shutil.disk_usage(self._root).free > _RESERVE:
+                data = store.pack(arrays)
+                path.write_bytes(zlib.crc32(data).to_bytes(4) + data)
+        return arrays
+
+    def delete_unused(self) -> None:
+        """End the reading."""
+        if self._root is not None:
+            _delete(self._root, self._unused)
+
+
+def delete_orphans(root: Path, files: Iterable[object]) -> None:
+    """Delete the entries of all but these files. A listing that fails keeps only what it has found."""
+    if names := [path.name for path in root.glob("*")]:
+        gone = {name.partition(".")[0] for name in names}
+        with suppress(OSError):
+            gone.difference_update(map(key_of, files))
+        _delete(root, (name for name in names if name.partition(".")[0] in gone))
+
+
+def _delete(root: Path, names: Iterable[str]) -> None:
+    for name in names:
+        with suppress(OSError):
+            (root / name).unlink()

@@ -1,0 +1,90 @@
+"""The rule that all readers follow, since a source grows without end and nobody repairs it.
+
+1. An unusable example is skipped and counted.
+2. A source is rejected if more than a quarter of what was read is unusable. That is a wrong setup and not an accident.
+3. A source that exceeds the memory limit yields its newest examples.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Final, TypeVar
+
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+
+_Form = TypeVar("_Form", bound=Hashable)
+
+MIB: Final = 1 << 20
+MOST_UNUSABLE: Final = 0.25
+_BOOKKEEPING: Final = 32
+"""Bytes for each example that the split and the order of training take at most."""
+
+
+def usual(forms: Iterable[_Form], default: _Form) -> _Form:
+    """Return the most frequent shape, rate or other form. The first example must not decide: it may be the bad one."""
+    counts = Counter(forms)
+    return max(counts, key=counts.__getitem__, default=default)
+
+
+class Intake:
+    """Counts what one reading of a source leaves out.
+
+    Attributes:
+        config: the source.
+        where: its name, for messages.
+        unusable: the number of skipped examples.
+        is_full: whether older examples were left out.
+        owns_arrays: whether the examples are in memory that the user's code does not have.
+        notes: other remarks for the user.
+    """
+
+    def __init__(self, config: DataConfig, where: str) -> None:
+        self.config, self.where = config, where
+        self.unusable = self._judged = self._lead = 0
+        self.is_full = self.owns_arrays = False
+        self.notes: list[str] = []
+        self._cause = ConfigError()
+
+    def skip(self, error: ConfigError, count: int = 1) -> None:
+        """Count unusable examples."""
+        self.unusable += count
+        # A majority vote (Boyer and Moore) finds the main cause. Messages of one cause end with the same remedy.
+        self._lead += count if str(error)[-20:] == str(self._cause)[-20:] else -count
+        if self._lead < 0:
+            self._cause, self._lead = error.with_traceback(None), -self._lead
+
+    def surplus(self, examples: int, size: int) -> int:
+        """Return how many of the oldest examples to leave out, if each takes ``size`` bytes.
+
+        Raises:
+            DataError: not even one fits.
+        """
+        most = min(self.config.max_examples, self.config.max_mib * MIB // (size + _BOOKKEEPING))
+        if not most:
+            found = f"one example ({size / MIB:.1f} MiB) exceeds the limit of {self.config.max_mib} MiB"
+            raise DataError(DataProblem.UNREADABLE, f"{self.where}: {found}. Raise data.max_mib")
+        self.is_full |= examples > most
+        return max(examples - most, 0)
+
+    def judge(self, usable: int, *, final: bool = False) -> None:
+        """Raise `DataError` if too many examples were skipped for this many usable ones.
+
+        A ``final`` call starts a new count, for a step that changes the number of examples.
+        """
+        cause, skipped = self._cause, self.unusable - self._judged
+        if skipped > MOST_UNUSABLE * (usable + skipped):
+            problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
+            share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MOST_UNUSABLE:.0%}"
+            raise DataError(problem, f"{cause}. {share}")
+        if final:
+            self._judged = self.unusable
+
+    def describe(self, usable: int) -> Iterator[str]:
+        """Yield the notes for the user."""
+        if self.unusable:
+            yield f"skipped {self.unusable} unusable of {usable + self.unusable} examples, such as {self._cause}"
+        if self.is_full:
+            yield f"only the newest {usable} examples are used. To use more, raise data.max_mib"
+        yield from self.notes

@@ -1,0 +1,91 @@
+"""A device decodes each file once, keeps no copy of a deleted one, and reads outside its training time."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.device_site import Site
+from PIL import ImageOps
+
+from fleetfed.device.training import decoded
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import load
+from fleetfed.shared.wire.messages import READING_DATA, Training
+from tests.shared.data.examples import card, write_image
+
+SLOW_SENSOR = """
+import pathlib, time, numpy
+def read():
+    here = pathlib.Path(__file__).parent
+    while (here / "slow").exists():
+        time.sleep(0.01)
+    data = numpy.load(here / "data.npz")
+    return data["x"], numpy.r_[77, data["y"][1:]]
+"""
+
+
+def photograph(directory: Path, *numbers: int) -> None:
+    for n in numbers:
+        write_image(directory / f"photos/0/{n}.png", np.full((4, 4), n, np.uint8))
+        os.utime(directory / f"photos/0/{n}.png", (n, n))
+
+
+def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, transpose, cache = list[object](), ImageOps.exif_transpose, tmp_path / "cache"
+    config = DataConfig(path=tmp_path / "photos", cache=cache, max_examples=4)
+
+    def counted(image: Any) -> Any:
+        calls.append(image)
+        return transpose(image)
+
+    def read() -> tuple[list[int], int]:
+        """Read for a statistics round and for a training."""
+        calls.clear()
+        load(replace(config, allow_missing=True))
+        return load(config, card()).x[:, 0, 0, 0].tolist(), len(calls)
+
+    monkeypatch.setattr(ImageOps, "exif_transpose", counted)
+    photograph(tmp_path, 1, 2)
+    assert read() == ([1, 2], 4)
+    written = {path: path.stat().st_mtime_ns for path in cache.iterdir()}
+    assert read() == ([1, 2], 0)
+    assert {path: path.stat().st_mtime_ns for path in cache.iterdir()} == written
+    photograph(tmp_path, 3)
+    min(written).write_bytes(min(written).read_bytes()[:-1] + b"x")
+    assert read() == ([1, 2, 3], 3)
+    photograph(tmp_path, *range(4, 30))
+    assert (read(), len(list(cache.iterdir()))) == (([26, 27, 28, 29], 10), 10)
+
+
+def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(decoded, "SWEEP_SECONDS", 0.02)
+    photograph(site.directory, 1, 2, 3)
+    site.thread(text='[data]\npath = "photos"')
+    cache = site.directory / "state/decoded"
+    load(DataConfig(path=site.directory / "photos", cache=cache))
+    (site.directory / "photos/0/1.png").unlink()
+    site.gateway.wait(lambda: len(list(cache.iterdir())) == 2)
+
+
+@pytest.mark.slow
+def test_slow_reading_is_announced_and_costs_no_steps_and_skipping_is_reported(site: Site) -> None:
+    (site.directory / "sensor.py").write_text(SLOW_SENSOR)
+    site.publish_model()
+    site.process('[data]\nfunction = "sensor:read"')
+    site.next_plan()
+    site.update()
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].skipped == "unusable_examples")
+    assert site.gateway.presence["d-1"].unusable == 1
+    site.wait_status(lambda status: status["rounds"][-1]["outcome"] == "accepted")
+    (site.directory / "slow").touch()
+    site.next_plan(training=Training(seconds=1.0))
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].transfer == READING_DATA)
+    (site.directory / "slow").unlink()
+    rounds = site.wait_status(lambda status: len(status["rounds"]) == 2 and status["rounds"][1]["steps"])["rounds"]
+    assert rounds[1]["steps"] > 1
+    site.gateway.wait(lambda: not site.gateway.presence["d-1"].transfer)
