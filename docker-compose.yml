@@ -35,17 +35,6 @@ x-broker: &broker
   cpus: 1.0
   pids_limit: 32
   ulimits: {nofile: 16384}
-  # Mosquitto reloads its revocation list within ten minutes after `renewal` has replaced it.
-  entrypoint:
-    - sh
-    - -c
-    - |
-      touch /tmp/loaded
-      while sleep 600; do
-        [ /etc/fleetfed/identity/tls/crl.pem -nt /tmp/loaded ] && touch /tmp/loaded && kill -HUP $$$$
-      done &
-      exec mosquitto -c /etc/fleetfed/mosquitto.conf
-  command: []
   depends_on: {keys: {condition: service_completed_successfully}}
   healthcheck: &often {interval: 2s, timeout: 3s, retries: 15}
 
@@ -73,7 +62,7 @@ services:
   keys:
     image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
     build: {<<: *build, target: coordinator}
-    # Only this service and `renewal` need these permissions, to set the owner of each container's files.
+    # Only this service needs these permissions, to set the owner of each container's files.
     user: "0:0"
     cap_drop: [ALL]
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
@@ -106,31 +95,10 @@ services:
       - south-device-2:/fleet/south-device-2
       - south-device-3:/fleet/south-device-3
 
-  # Renews the revocation lists and the trust metadata, which would otherwise stop the fleet after 90 days.
-  renewal:
-    <<: *service
-    image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
-    build: {<<: *build, target: coordinator}
-    user: "0:0"
-    cap_add: [CHOWN, DAC_OVERRIDE]
-    networks: [renewal]
-    entrypoint: [python3, /compose/renew.py]
-    command: []
-    healthcheck: {disable: true}
-    mem_limit: 256m
-    pids_limit: 32
-    depends_on: {keys: {condition: service_completed_successfully}}
-    volumes:
-      - ./deploy/compose:/compose:ro
-      - keys:/fleet/keys
-      - cloud-broker:/fleet/cloud-broker
-      - north-broker:/fleet/north-broker
-      - south-broker:/fleet/south-broker
-
   # --- The cloud ---------------------------------------------------------------------------------------------------------
   cloud-broker:
     <<: *broker
-    networks: [cloud, north-uplink, south-uplink, renewal]
+    networks: [cloud, north-uplink, south-uplink]
     volumes: ["cloud-broker:/etc/fleetfed:ro"]
 
   coordinator:
@@ -278,7 +246,6 @@ networks:
   south: {internal: true}
   north-uplink: {internal: true}
   south-uplink: {internal: true}
-  renewal: {internal: true}
   front: {}
 
 volumes:

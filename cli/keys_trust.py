@@ -16,8 +16,6 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import (
     OFFLINE,
     ROLES,
-    ROOT_DAYS,
-    TARGETS_DAYS,
     MissingSignatures,
     Owners,
 )
@@ -30,6 +28,9 @@ from fleetfed.shared.keystore.passphrase import VARIABLE, choose
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.expiry import MAX_EXPIRIES, METADATA_DAYS
+from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 
 _COLUMNS = ("role", "version", "keys", "signatures", "expires", "days>", "what to do")
@@ -167,24 +168,20 @@ def sign(
             raise click.exceptions.Exit(code)
 
 
-@click.command(epilog=output.example("fleetfed keys renew targets", "fleetfed keys renew root --days 365"))
-@click.argument("role", type=click.Choice(OFFLINE))
-@click.option(
-    "--days",
-    type=click.IntRange(1, 3650),
-    help=f"Validity in days.  [default: {ROOT_DAYS} for root, {TARGETS_DAYS} for targets]",
-)
+@click.command(epilog=output.example("fleetfed keys renew", "fleetfed keys renew targets --days 90"))
+@click.argument("role", type=click.Choice(OFFLINE), required=False)
+@click.option("--days", type=click.IntRange(1, 3650), help=f"Validity in days.  [default: {METADATA_DAYS}]")
 @key_option
 @dir_option
 @output.json_option
-def renew(role: str, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
-    """Renew the root or targets metadata before it expires.
+def renew(role: str | None, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
+    """Renew the root and targets metadata, or only one of them.
 
     The exit code is 1 while signatures are missing. Repeating the command keeps the staged metadata and its signatures.
     """
     keyring, owners = open_owners(directory)
     signers = [SigningKey.open(name) for name in keys]
-    expires = owners.stage_renewal(role, now=unix_ms(), days=days)
+    expires = min(owners.stage_renewal(each, now=unix_ms(), days=days) for each in ([role] if role else OFFLINE))
     return finish(keyring, owners, owners.sign(signers), as_json, expires=expires if as_json else output.when(expires))
 
 
@@ -268,9 +265,11 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
     The coordinator timestamps the metadata and publishes it to the fleet. If the coordinator is unreachable, copy the
     file to trust/bundle.bin in its identity directory and restart it.
 
+    An operator also sends the expiry dates of limited certificates and external CAs, for `fleetfed round status`.
+
     The exit code is 1 if a staged change could not be sent because it lacks signatures.
     """
-    _, owners = open_owners(directory)
+    keyring, owners = open_owners(directory)
     bundle = owners.bundle()
     if out is not None:
         write_atomic(out, bundle)
@@ -280,7 +279,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         return 0
     if operator is None:
         raise ConfigError("specify --config operator.toml or --file FILE")
-    status = _ask(operator, bundle)
+    status = _ask(operator, bundle, keyring)
     if as_json:
         output.print_json(status)
     else:
@@ -344,11 +343,14 @@ def _plain(status: TrustStatus) -> dict[str, object]:
     }
 
 
-def _ask(operator: Path, bundle: bytes) -> TrustStatus:
+def _ask(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStatus:
     from fleetfed.cli.control import ask
+    from fleetfed.sdk.client.control import OperatorConfig
     from fleetfed.shared.control.commands import PublishTrust
 
-    return ask(operator, PublishTrust(bundle=bundle), timeout=30.0)
+    is_operator = Identity.load(OperatorConfig.load(operator).identity).certificate.role is Role.OPERATOR
+    expiries = tuple(keyring.expiries()[:MAX_EXPIRIES]) if is_operator else None
+    return ask(operator, PublishTrust(bundle=bundle, expiries=expiries), timeout=30.0)
 
 
 def _trust_of(operator: Path) -> TrustStatus:

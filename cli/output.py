@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 
 import click
 
+from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.cohorts import cohort_warnings
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Reply, to_table
@@ -221,4 +222,8 @@ def when(unix_ms: int) -> str:
     """Format a time for people, in local time; ``-`` for none."""
     if not unix_ms:
         return "-"
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_ms / 1000))
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_ms / 1000))
+    except OverflowError:
+        # A 32-bit system has no local time after 2038.
+        return format_time(unix_ms)

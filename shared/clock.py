@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextvars import ContextVar
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 DAY: Final = 86_400_000
@@ -59,6 +59,11 @@ class ProcessorMeter:
         return self._taken - before
 
 
+def to_datetime(at: int) -> datetime:
+    """Convert unix milliseconds to UTC. `datetime.fromtimestamp` fails after 2038 on 32-bit systems."""
+    return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=at)
+
+
 def format_time(at: int) -> str:
     """Format a time in unix milliseconds for people.
 
@@ -66,8 +71,8 @@ def format_time(at: int) -> str:
     '2026-09-21 14:13:20 UTC'
     """
     try:
-        return f"{datetime.fromtimestamp(at / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    except (ValueError, OverflowError, OSError):
+        return f"{to_datetime(at):%Y-%m-%d %H:%M:%S} UTC"
+    except OverflowError:
         return f"after the year {_LAST_YEAR}"
 
 

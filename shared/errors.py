@@ -40,7 +40,7 @@ class RejectReason(StrEnum):
     BAD_CERTIFICATE = "bad_certificate"
     """The certificate was not signed by the fleet's authority, or does not match the sender."""
     EXPIRED_CERTIFICATE = "expired_certificate"
-    """The certificate has expired or is not yet valid."""
+    """The certificate has expired."""
     REVOKED = "revoked"
     """The certificate's serial number is on the revocation list."""
     WRONG_ROLE = "wrong_role"

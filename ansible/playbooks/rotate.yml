@@ -1,7 +1,7 @@
 ---
-# `site` schedules this weekly. It renews the revocation lists, and any trust metadata that expires soon.
+# Run this once a year. It renews the trust metadata and the limited certificates that expire within 60 days.
 # -e rotate=g-north replaces the keys of gateways, brokers or operators. Use their original ids, separated by commas.
-# Devices renew automatically and keep their keys. To replace a device's keys, revoke and re-enroll it.
+# To replace a device's keys, revoke and re-enroll it.
 - name: Write new lists and identities
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
@@ -66,15 +66,11 @@
 
     - name: Check that the trust metadata was renewed
       ansible.builtin.assert:
-        that: renewal.rc | default(0) == 0
+        that: pki_renewal.rc | default(0) == 0
         fail_msg: >-
-          The {{ renewal.item }} metadata was not renewed. Have its key holders sign (docs/how-to/members.md), then rerun
-          this playbook. {{ renewal.stdout | default('') }} {{ renewal.stderr | default('') }}
+          The trust metadata was not renewed. Have its key holders sign (docs/how-to/members.md), then rerun
+          this playbook. {{ pki_renewal.stdout | default('') }} {{ pki_renewal.stderr | default('') }}
         quiet: true
-      loop: "{{ pki_renewals.results | default([]) }}"
-      loop_control:
-        loop_var: renewal
-        label: "{{ renewal.item }}"
 
     - name: Check that the fleet rejects the replaced identities
       ansible.builtin.assert:

@@ -79,12 +79,3 @@
   pre_tasks: *prepared
   roles:
     - role: fleetfed.fleet.monitoring
-
-- name: Schedule renewals
-  hosts: localhost
-  gather_facts: false
-  tasks:
-    - name: Add the rotate playbook to the crontab
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.pki
-        tasks_from: schedule

@@ -16,7 +16,7 @@ import click
 from fleetfed.cli import app, output
 from fleetfed.cli.options import directory_option, operator_option
 from fleetfed.cloud_coordinator.authority.enrollment.config import SETTINGS, BrokerFiles, load
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.store import EnrollmentStore, Token
 from fleetfed.shared.audit.log import AuditLog
 from fleetfed.shared.clock import DAY, unix_ms
@@ -24,6 +24,7 @@ from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.logs import FORMATS
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.expiry import METADATA_DAYS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, SPENT_ALL
@@ -35,8 +36,7 @@ state = "state"
 authority = "authority"
 host = "0.0.0.0"
 port = 8443
-days = 30          # certificate lifetime; devices renew halfway through
-grace_days = 60    # how long an expired certificate can still be renewed
+# days = 30    # limits the lifetime of certificates; devices renew halfway through
 
 # [monitoring]
 # listen = "127.0.0.1:9467"    # /metrics, /healthz and /readyz for Prometheus
@@ -221,14 +221,13 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
     also replaces the brokers' TLS revocation list and access list in one step. Without arguments, it resends the
     current list. The exit code is 1 if the list was not delivered.
     """
-    from fleetfed.cloud_coordinator.authority.enrollment.authority import REVOCATIONS, imported_revocations
     from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
     from fleetfed.sdk.client.trust_exchange import deliver_list, fetch_list
 
     now = unix_ms()
     with open_enroller(directory) as enroller:
         config = enroller.settings
-        known = [imported_revocations(enroller, now=now)]
+        known = [enroller.imported_revocations(now=now)]
         if operator is not None:
             known.append(fetch_list(operator))
         others = tuple(each for each in known if each is not None)
@@ -352,13 +351,16 @@ def _spent(rounds: int) -> str:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the metadata to this file instead of sending it.",
 )
-@click.option("--days", type=click.IntRange(1, 366), default=7, show_default=True, help="Validity in days.")
+@click.option(
+    "--days", type=click.IntRange(1, 3650), default=METADATA_DAYS, show_default=True, help="Validity in days."
+)
 @_dir_option
 @output.json_option
 def publish(operator: Path | None, out: Path | None, days: int, directory: Path, as_json: bool) -> None:
     """Sign the latest revocations as trust metadata and send it to the coordinator.
 
-    Run this command from a timer. Once a member has received this metadata, it requires a copy that has not expired.
+    Run this command after revocations, or from a timer. Once a member has received this metadata, it requires a copy
+    that has not expired.
     """
     from fleetfed.cloud_coordinator.authority.enrollment.authority import sign_metadata
     from fleetfed.sdk.client.trust_exchange import deliver_bundle

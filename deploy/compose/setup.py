@@ -30,6 +30,8 @@ from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, owne
 from fleetfed.models import zoo
 from fleetfed.sdk.local.layout import toml
 from fleetfed.shared.mqtt.tls import TlsFiles
+from fleetfed.shared.trust import tuf
+from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
@@ -46,16 +48,20 @@ OTHERS = {"db": 999, "grafana": 472, "keys": 0}
 
 
 def main() -> None:
-    """Create whatever is missing."""
-    keyring = issue(int(time.time() * 1000))
+    """Create whatever is missing, and renew the trust metadata if that is due."""
+    now = int(time.time() * 1000)
+    keyring = issue(now)
+    owners = owners_of(keyring)
+    if tuf.millis(min(owners.root.signed.expires, owners.targets.signed.expires)) - now <= NOTICE:
+        run_keys("renew")
     if settings := os.environ["FLEETFED_POLICY"].split():
-        change_policy("set", *settings)
+        run_keys("policy", "set", *settings)
     if model := os.environ["FLEETFED_MODEL"]:
-        change_policy("allow-model", str(COMPOSE / model))
+        run_keys("policy", "allow-model", str(COMPOSE / model))
         give_model(COMPOSE / model, "operator")
     tasks = dict(each.partition("=")[::2] for each in os.environ["FLEETFED_TASKS"].split())
     for model in filter(None, tasks.values()):
-        change_policy("allow-model", str(COMPOSE / model))
+        run_keys("policy", "allow-model", str(COMPOSE / model))
         give_model(COMPOSE / model)
     give(keyring, "coordinator", "coordinator", "coordinator.toml")
     follow_policy(keyring)
@@ -98,14 +104,13 @@ def issue(now: int) -> Keyring:
         make_trust(keyring, now=now, policy=first_policy(model=FIRST_MODEL))
     else:
         update_trust(keyring, members, now=now)
-    keyring.write_crl(now=now)
     print(f"{len(known)} identities already existed, {len(members)} are new")
     return keyring
 
 
-def change_policy(*arguments: str) -> None:
-    """Run ``fleetfed keys policy``, and exit if it fails."""
-    command = ["fleetfed", "keys", "policy", *arguments, "--dir", str(ROOT / "keys")]
+def run_keys(*arguments: str) -> None:
+    """Run ``fleetfed keys``, and exit if it fails."""
+    command = ["fleetfed", "keys", *arguments, "--dir", str(ROOT / "keys")]
     if code := subprocess.call(command):
         raise SystemExit(code)
 

@@ -203,9 +203,7 @@ groups:
           description: Its {{ $labels.certificate }} certificate has {{ $value | humanizeDuration }} left.
           runbook_url: docs/runbooks/certificate-expires.md
       - alert: FleetfedTrustExpires
-        expr: |
-          (fleetfed_trust_expiry_timestamp_seconds{metadata=~"root|targets"} > 0) - time() < 14 * 86400
-            or (fleetfed_trust_expiry_timestamp_seconds{metadata="devices"} > 0) - time() < 2 * 86400
+        expr: (fleetfed_trust_expiry_timestamp_seconds{metadata=~"root|targets|devices"} > 0) - time() < 60 * 86400
         for: 1m
         labels: {severity: ticket, failure: version_skew}
         annotations:
@@ -220,11 +218,3 @@ groups:
           summary: The trust metadata on {{ $labels.instance }} is stale
           description: The metadata may be outdated, so this service cannot complete rounds.
           runbook_url: docs/runbooks/trust-stale.md
-      - alert: FleetfedRevocationsExpire
-        expr: (fleetfed_revocations_expiry_timestamp_seconds > 0) - time() < 14 * 86400
-        for: 1m
-        labels: {severity: page, failure: communication}
-        annotations:
-          summary: The brokers' revocation list expires soon
-          description: "It expires in {{ $value | humanizeDuration }}. Brokers will then reject all clients."
-          runbook_url: docs/runbooks/revocations-expire.md

@@ -172,9 +172,10 @@ ONCALL: Final = {
             "{{instance}}": "fleetfed_disk_free_bytes / fleetfed_disk_size_bytes",
         }, "percentunit", "A full disk stops the service.", bad=0.1, good=0.2),
         Panel("Days until expiry", {
-            "{{instance}} {{certificate}}": "(fleetfed_certificate_expiry_timestamp_seconds - time()) / 86400",
+            "{{instance}} {{certificate}}":
+                "clamp_max((fleetfed_certificate_expiry_timestamp_seconds - time()) / 86400, 500)",
             "{{instance}} {{metadata}}": "((fleetfed_trust_expiry_timestamp_seconds > 0) - time()) / 86400",
-        }, "none", "Certificates and trust metadata.", bad=7, good=14),
+        }, "none", "Certificates and trust metadata. A longer-lived certificate appears as 500.", bad=14, good=60),
     ],
 }  # fmt: skip
 

@@ -61,6 +61,7 @@ from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.system.on_demand import POLL, WAIT, IdleWatch, Workload
 from fleetfed.shared.system.systemd import Notifier
+from fleetfed.shared.trust.expiry import is_limited
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, MemberKind, SiteTopics, Verb
 
@@ -289,6 +290,7 @@ class DeviceRuntime:
         self._announce_rest()
         make_thread(partial(decoded.sweep, self._config, self._ended), name="sweep").start()
         self._session.start()
+        self._check_issuer()
         self._shared.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
         _log.info("%s of site %s, %s", self._id, self._topics.site, model)
@@ -320,7 +322,7 @@ class DeviceRuntime:
             case ConnectionLost(reason):
                 self._on_disconnected(reason)
             case ConnectFailed():
-                self._status.mark_changed()
+                self._on_connect_failed()
             case events.TrainingDone() | events.TrainingDeclined():
                 self._executor.on_training_ended(item)
             case DataState(problem):
@@ -422,7 +424,19 @@ class DeviceRuntime:
         self._executor.handle(events.Disconnected())
         self._status.mark_changed()
 
+    def _on_connect_failed(self) -> None:
+        self._status.mark_changed()
+        own = self._receiver.certificate
+        if is_limited(own.not_before, own.not_after):
+            # A stale clock may hide that the certificate has expired.
+            self._shared.renewal.doubt()
+
+    def _check_issuer(self) -> None:
+        if not self._trust.trusts_issuer:
+            self._shared.renewal.doubt()
+
     def _on_renewed(self, identity: Identity) -> None:
+        self._trust.issuer = identity.issuer_key
         self._answers.sign_as(replace(identity, task=self._store.task))
         for holder in (self._presence, self._receiver, self._clock):
             holder.certificate = identity.certificate
@@ -439,7 +453,9 @@ class DeviceRuntime:
             self._on_message(*each, retained=retained)
         if missing := self._receiver.take_missing():
             self._session.subscribe(*map(self._topics.broadcast, missing))
-        self._presence.node_serial = self._receiver.node_serial
+        before, self._presence.node_serial = self._presence.node_serial, self._receiver.node_serial
+        if before and not self._presence.node_serial:
+            self._announcer.announce()
 
     def _on_message(self, topic: str, payload: bytes, *, retained: bool) -> None:
         answers = self._executor.machine.answers
@@ -477,6 +493,7 @@ class DeviceRuntime:
 
     def _on_trust_changes(self, changes: set[TrustChange]) -> None:
         if TrustChange.STORED in changes:
+            self._check_issuer()
             self._status.mark_changed()
         if TrustChange.REVOCATION_OUTDATED in changes:
             self._announcer.announce()

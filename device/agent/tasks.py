@@ -19,6 +19,7 @@ class SharedByTasks:
 
     Attributes:
         session_thread: Keeps the connection.
+        renewal: Renews the certificate.
     """
 
     def __init__(self, config: DeviceConfig, device: str) -> None:
@@ -27,7 +28,7 @@ class SharedByTasks:
         self._listeners: list[Callable[[CertificateRenewed], None]] = []
         self._lock = threading.Lock()
         self._is_started, self._left = False, 0
-        self._renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
+        self.renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
 
     def join(self, clock: Callable[[], int], on_renewed: Callable[[CertificateRenewed], None]) -> None:
         """Add a task.
@@ -44,14 +45,14 @@ class SharedByTasks:
         with self._lock:
             if not self._is_started:
                 self._is_started = True
-                self._renewal.start()
+                self.renewal.start()
 
     def leave(self) -> None:
         """Remove a task. The renewal stops with the last one."""
         with self._lock:
             self._left += 1
             if self._left == len(self._listeners):
-                self._renewal.stop()
+                self.renewal.stop()
 
     def _now(self) -> int:
         # Renewing early is harmless, and renewing late is not.

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from datetime import UTC, datetime
 from typing import Final
 
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.device.enrollment.enroll import accept_answer, first_request, renew, renewal_request, send
 from fleetfed.device.enrollment.renewal import due
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.clock import to_datetime, unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.config import parse_proxy
 from fleetfed.shared.mqtt.network import ProxyConfig
@@ -98,6 +97,6 @@ def _accept_file(options: argparse.Namespace) -> int:
 
 def _print_identity(identity: Identity) -> int:
     certificate = identity.certificate
-    until = datetime.fromtimestamp(certificate.not_after / 1000, UTC)
+    until = to_datetime(certificate.not_after)
     print(f"{certificate.id} of {certificate.owner} at {certificate.site}, until {until:%Y-%m-%d %H:%M} UTC")
     return 0

@@ -32,6 +32,7 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, Rem
 from fleetfed.shared.keystore import tpm
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.network import ProxyConfig
+from fleetfed.shared.mqtt.tls import allow_unset_clock
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Role
@@ -133,7 +134,7 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     if not identity.issuer_key:
         raise ConfigError(
             f"the identity in {directory} was issued directly by the authority, not through enrollment. Renew it "
-            "with `fleetfed keys issue`"
+            "with `fleetfed keys extend`"
         )
     hardware = hardware_name(EnrollmentConfig.load(directory).hardware)
     _, tls_seed = _keys(directory)
@@ -212,6 +213,8 @@ def send(
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"cannot load {ca}: {error}. Copy the fleet's CA file to this path") from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if purpose is Purpose.RENEW:
+        allow_unset_clock(context, ca.with_name("cert.pem"))
     connection = http.client.HTTPSConnection(parts.hostname, parts.port or 8443, timeout=timeout, context=context)
     try:
         if via is not None and via.proxy:

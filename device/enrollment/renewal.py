@@ -2,6 +2,8 @@
 
 Rounds do not wait for it. After a failure the thread logs a warning and tries again, with growing pauses of up to six
 hours; half of the certificate's lifetime is left for that.
+
+A device that has reason to doubt its certificate asks earlier. The service then decides by its own clock.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class Renewal:
         self._ask = ask
         self._failures = 0
         self._stopped = threading.Event()
+        self._doubted = threading.Event()
 
     def start(self) -> None:
         """Start the thread."""
@@ -86,10 +89,17 @@ class Renewal:
     def stop(self) -> None:
         """End the thread after a request in progress; if its answer is lost, the next start sends the request again."""
         self._stopped.set()
+        self._doubted.set()
+
+    def doubt(self) -> None:
+        """Ask the service even if no renewal is due by this device's clock."""
+        self._doubted.set()
 
     def _run(self) -> None:
-        while not self._stopped.wait(self.step()):
-            pass
+        while not self._stopped.is_set():
+            is_early, wait = self._doubted.is_set(), self.step()
+            # A doubt does not shorten the pause after a request, so that a flapping link cannot flood the service.
+            (self._stopped if is_early or self._failures else self._doubted).wait(wait)
 
     def step(self) -> float:
         """Renew the certificate if it is due; return the seconds until the next step."""
@@ -99,7 +109,7 @@ class Renewal:
         try:
             certificate = Identity.load(self._directory).certificate
             now = self._clock()
-            if now < due(certificate):
+            if now < due(certificate) and not self._doubted.is_set():
                 return min(_LOOK, max(1.0, (due(certificate) - now) / 1000))
             identity = enroll.renew(self._directory, now=now, via=self._via, ask=self._ask)
         except RemoteProtocolError as error:
@@ -107,7 +117,11 @@ class Renewal:
             return self._failed(f"the service rejected the request: {error}. {what}")
         except (enroll.NotReachedError, ConfigError, OSError) as error:
             return self._failed(str(error))
+        self._doubted.clear()
         if identity.certificate.serial == certificate.serial:
+            if now < due(certificate):
+                self._failures = 0
+                return _FIRST
             return self._failed("the service returned the old certificate. Check this machine's clock")
         self._failures = 0
         _log.info(

@@ -18,7 +18,7 @@ from fleetfed.device.round.events import (
 )
 from fleetfed.device.storage.records import Answer
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_own_policy, policy_gaps, stricter_floor
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
@@ -51,7 +51,6 @@ class DeviceReceiver:
         certificate: the device's certificate. Replace it after a renewal.
         own_policy: the limits of the device's owner, if any.
         node: the gateway's last presence; None before the first.
-        node_serial: the serial number of the certificate in the gateway's last signed message; 0 before the first.
     """
 
     def __init__(
@@ -68,7 +67,7 @@ class DeviceReceiver:
         self.own_policy = own_policy
         self.certificate = certificate
         self.node: Presence | None = None
-        self.node_serial = 0
+        self._node_serial = 0
         self._node_header: SignedHeader | None = None
         self._on_revocations = on_revocations
         self._on_revoked = on_revoked
@@ -128,6 +127,15 @@ class DeviceReceiver:
                 return None
             payload = reply
         return self._verify(where, payload, now, retained=retained)
+
+    @property
+    def node_serial(self) -> int:
+        """The serial number of the certificate in the gateway's last signed message; 0 for none or an outdated one."""
+        node, header = self.node, self._node_header
+        # An extended certificate keeps its serial number, so only its expiry shows the change.
+        if node and header and node.serial == self._node_serial and node.until > (claimed_end(header.certificate) or 0):
+            return 0
+        return self._node_serial
 
     @property
     def is_revoked(self) -> bool:
@@ -279,4 +287,4 @@ class DeviceReceiver:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"received {what} from a gateway at a different site ({certificate.site})"
             )
-        self.node_serial, self._node_header = certificate.serial, header
+        self._node_serial, self._node_header = certificate.serial, header

@@ -42,6 +42,7 @@ class DeviceTrust:
         verifier: Checks signatures, and has the current policy.
         clock: The fleet's time, which is never earlier than the trust metadata.
         receiver: Verifies messages from the broker.
+        issuer: The key of the enrollment service that certified this device, if any.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class DeviceTrust:
     ) -> None:
         self._store = store
         self._changes: set[TrustChange] = set()
+        self.issuer = identity.issuer_key
         self.verifier = identity.verifier()
         self._metadata = TrustStore(store.shared / "trust.bin", identity, self.verifier)
         self.clock = FleetClock(identity.certificate, own=clock, steady=steady, last=self._metadata.issued)
@@ -69,6 +71,11 @@ class DeviceTrust:
         )
         # An earlier process may have crashed right after it stored new metadata.
         self._discard_untrusted()
+
+    @property
+    def trusts_issuer(self) -> bool:
+        """Whether the fleet still trusts the `issuer`. If not, its successor must certify this device."""
+        return not self.issuer or any(each.public_key == self.issuer for each in self.verifier.authorities)
 
     def load_revocations(self) -> None:
         """Apply the revocations that an earlier process stored."""

@@ -21,6 +21,7 @@ also undo its action, which is logged again when it is repeated.
 from __future__ import annotations
 
 import asyncio
+import getpass
 import hashlib
 import json
 import logging
@@ -116,6 +117,14 @@ class Head:
         if not signature_is_good(key, head.signed(), signature):
             raise ConfigError(f"the signature in {name} is invalid")
         return head
+
+
+def current_user() -> str:
+    """Return who runs this command, or called `sudo` to do so."""
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return f"uid {os.getuid()}"
 
 
 class AuditLog:

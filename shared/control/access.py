@@ -53,7 +53,8 @@ def check_access(
         CommandError: The sender's role does not allow the command.
     """
     if sender.role is Role.KEY_PUBLISHER:
-        if isinstance(command, PublishRevocations | PublishTrust):
+        # No owner signs the expiry dates, so a key publisher could hide or invent warnings with them.
+        if isinstance(command, PublishRevocations) or (isinstance(command, PublishTrust) and command.expiries is None):
             return
         raise _not_allowed(command, f"{sender.id} is a key publisher, and may only publish and revoke keys")
     if (isinstance(command, Query) and not isinstance(command, GetStatistics)) or controls_fleet(sender):

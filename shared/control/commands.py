@@ -18,6 +18,7 @@ from fleetfed.shared.control.errors import CommandError, CommandFailedError
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range, SchemaError
+from fleetfed.shared.trust.expiry import MAX_EXPIRIES, Expiry
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, DataQuery
@@ -431,10 +432,11 @@ class PublishRevocations(Change[replies.RevocationSummary]):
 
 @dataclass(frozen=True, kw_only=True)
 class PublishTrust(Change[replies.TrustStatus]):
-    """Verify and publish signed trust metadata."""
+    """Verify and publish signed trust metadata. ``expiries`` replaces the dates that the status warns of."""
 
     command = Command.KEYS_PUBLISH
     bundle: bytes
+    expiries: Annotated[tuple[Expiry, ...], Length(0, MAX_EXPIRIES)] | None = None
 
 
 _KINDS: Final[tuple[type[Operation[Any]], ...]] = (*Query.__subclasses__(), *Change.__subclasses__(), UploadPart)

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from fleetfed.shared.clock import format_duration, format_time, unix_ms
@@ -21,19 +22,19 @@ from fleetfed.shared.mqtt.reachability import try_each_step
 from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.trust.x509 import ValidityPeriod
 
 _log = logging.getLogger(__name__)
 
 _DAY: Final = 86_400_000
-_WARN_BEFORE: Final = 14 * _DAY
 _REPEAT: Final = 3600.0
 """Seconds until the same reason is a warning again."""
 _OFTEN: Final = 4
 _SHORT: Final = 90.0
 """So many connections in a row that end within so many seconds make another program suspect. Mosquitto 2.0.11 does not
 say that a session was taken over, nor can any MQTT 3.1.1 broker."""
-_RENEW: Final = "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys issue` otherwise"
+_RENEW: Final = "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys extend` otherwise"
 
 
 def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:
@@ -65,8 +66,8 @@ def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:
     for each in lists:
         if 0 < each.ends < now:
             return (
-                f"the revocation list {files.crl} expired on {format_time(each.ends)} ({today}); regenerate it with "
-                "`fleetfed keys crl` and copy it here"
+                f"the revocation list {files.crl} expired on {format_time(each.ends)} ({today}); copy its CA's "
+                "current list here"
             )
     return ""
 
@@ -220,7 +221,8 @@ class CertificateWatch:
                 for what, certificates in zip(
                     ("TLS certificate", "TLS authority"), _certificates(self._connection), strict=True
                 ):
-                    found += [(what, each) for each in certificates]
+                    # The time by which a certificate is backdated is not part of its lifetime.
+                    found += [(what, replace(each, begins=max(each.begins, own.not_before))) for each in certificates]
             self._warnings = [text for what, each in found if (text := expiry_warning(what, each, now=unix_ms()))]
             for text in self._warnings:
                 _log.warning("%s", text)
@@ -228,9 +230,9 @@ class CertificateWatch:
 
 
 def expiry_warning(what: str, certificate: ValidityPeriod, *, now: int) -> str:
-    """Return a warning 14 days before a certificate expires, or in the last third of a shorter lifetime."""
+    """Return a warning 60 days before a certificate expires, or in the last third of a shorter lifetime."""
     left = certificate.ends - now
-    if left > min(_WARN_BEFORE, (certificate.ends - certificate.begins) // 3):
+    if left > min(NOTICE, (certificate.ends - certificate.begins) // 3):
         return ""
     ends = f"expires in {format_duration(left)}, on" if left > 0 else "expired on"
     return f"the {what} of {certificate.name} {ends} {format_time(certificate.ends)}: {_RENEW}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import ssl
 from dataclasses import dataclass
@@ -11,6 +12,8 @@ from typing import Final
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import x509
+from fleetfed.shared.trust.certificates import claimed_start
+from fleetfed.shared.trust.identity import CERTIFICATE_FILE
 
 _log = logging.getLogger(__name__)
 
@@ -58,18 +61,22 @@ def client_context(files: TlsFiles, *, system_ca: bool = False, client_certifica
         _load_identity(context, files.cert, files.key)
     if files.crl is not None:
         _load_revocations(context, files.crl)
-    if _clock_is_unset(files.cert):
-        # Otherwise a device without a battery-backed clock could never connect, and never learn the time.
-        context.verify_flags |= _NO_CHECK_TIME
+    allow_unset_clock(context, files.cert)
     return context
 
 
-def _clock_is_unset(cert: Path) -> bool:
-    """Return whether this machine's clock is behind the time at which its own certificate was issued."""
-    try:
-        return any(unix_ms() < each.begins for each in x509.read(cert)[:1])
-    except (OSError, ValueError):
-        return False
+def allow_unset_clock(context: ssl.SSLContext, cert: Path) -> None:
+    """Ignore the server's dates if this machine's clock is behind the time at which its own ``cert`` was issued.
+
+    Otherwise a device without a battery-backed clock could never connect, and never learn the time.
+    """
+    issued = [0]
+    with contextlib.suppress(OSError, ValueError):
+        issued += [each.begins for each in x509.read(cert)[:1]]
+        # The fleet's TLS certificates are backdated. The certificate of the same identity has the true date.
+        issued.append(claimed_start((cert.parent.parent / CERTIFICATE_FILE).read_bytes()))
+    if unix_ms() < max(issued):
+        context.verify_flags |= _NO_CHECK_TIME
 
 
 def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:

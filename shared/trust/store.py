@@ -15,6 +15,7 @@ from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-WARN_BEFORE: Final = {"root": 30 * DAY, "targets": 14 * DAY, "devices": 2 * DAY, "snapshot": DAY, "timestamp": 0}
+WARN_BEFORE: Final = {"root": NOTICE, "targets": NOTICE, "devices": NOTICE, "snapshot": DAY, "timestamp": 0}
 """Time before a role's expiry at which warnings begin, in milliseconds; the coordinator renews the last two itself."""
 
 
@@ -152,9 +153,9 @@ def _warning(role: str, left: int) -> str:
     if left > WARN_BEFORE[role]:
         return ""
     remedy = {
-        "root": "run `fleetfed keys renew root`",
-        "targets": "run `fleetfed keys renew targets`",
-        "devices": "run `fleetfed-enroll publish` from a timer on the enrollment service's machine",
+        "root": "run `fleetfed keys renew`",
+        "targets": "run `fleetfed keys renew`",
+        "devices": "run `fleetfed-enroll publish` on the enrollment service's machine",
     }.get(role, "check that the coordinator is running and that the broker delivers its messages")
     days = (
         f"expires in {left / DAY:.1f} days"

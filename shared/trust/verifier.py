@@ -108,8 +108,6 @@ class Trust:
 MAX_VERSION_STEP: Final = 1 << 20
 """Limit for an enrollment service that raises the revocation list's version. A thief of its key could otherwise use
 up all versions at once, and no certificate could ever be revoked again."""
-_CLOCK_SKEW: Final = 5 * 60 * 1000
-"""Milliseconds by which clocks may differ before a certificate counts as not yet valid."""
 
 
 class Verifier:
@@ -273,7 +271,8 @@ class Verifier:
         else:
             self._known.move_to_end(encoded)
         own = now + self.expiry_lead()
-        if own > certificate.not_after or max(own, now) < certificate.not_before - _CLOCK_SKEW:
+        # The start is not checked: a member with a stale clock learns the time from nodes with newer certificates.
+        if own > certificate.not_after:
             valid = f"{format_time(certificate.not_before)} to {format_time(certificate.not_after)}"
             raise RemoteProtocolError(
                 RejectReason.EXPIRED_CERTIFICATE,

@@ -309,7 +309,6 @@ class Bed:
             "fleetfed_enrollment_url": f"https://{HUB}:8443",
             "broker_hosts": [HUB, self.address(HUB)],
             "pki_directory": str(self.authority),
-            "pki_schedule": "",
             "pki_broker_host": self.address(HUB),
             "common_source": str(self.directory / "source" / "0.1.0"),
             # A container has its machine's clock and cannot set it.

@@ -47,6 +47,6 @@ async def test_key_playbooks_fail_until_the_change_is_signed_and_published(tmp_p
 
         assert run(["keys", "renew", "targets", "--days", "5", *where]) == 0
         away = vault(fleet.directory.keys)
-        assert "The targets metadata was not renewed" in await asyncio.to_thread(play, directory, "rotate")
-        assert run(["keys", "sign", *(f"--key={path}" for path in away.glob("targets-*")), *where]) == 0
+        assert "The trust metadata was not renewed" in await asyncio.to_thread(play, directory, "rotate")
+        assert run(["keys", "sign", *(f"--key={path}" for path in away.glob("*.key")), *where]) == 0
         assert await asyncio.to_thread(play, directory, "rotate") == ""

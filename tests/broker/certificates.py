@@ -36,7 +36,7 @@ class Authority:
         """Write ``crl.pem``, which revokes the certificates of these names."""
         now, path = unix_ms(), self.directory / "crl.pem"
         entries = [RevokedCertificate(self._serials[name], now) for name in revoked]
-        path.write_bytes(self._authority.revocation_list(entries, now=now, days=1))
+        path.write_bytes(self._authority.revocation_list(entries, now=now))
         return path
 
     def server_files(self, crl: Path | None = None) -> TlsFiles:

@@ -51,6 +51,7 @@ def test_command_tree_matches_the_expected_commands() -> None:
             "revoke",
             "list",
             "crl",
+            "extend",
             "add-ca",
             "passphrase",
             "policy",

@@ -50,30 +50,6 @@ def test_status_reflects_key_renewal_and_rotation(keys: Path, capsys: pytest.Cap
     assert sorted(path.name for path in trust.glob("*.key")) == ["snapshot.key", "timestamp.4.key", "timestamp.key"]
 
 
-def test_status_warns_of_expiring_crls_until_they_are_renewed(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(capsys, "keys", "crl", "--days", 20, "--dir", keys)[0] == 0
-    code, answer = call(capsys, "keys", "status", "--dir", keys)
-    told = {row["role"]: row["warning"] for row in answer["roles"] if row["warning"]}
-    assert (code, answer["soon"]) == (1, True)
-    assert told == dict.fromkeys(("crl-site", "crl-cloud"), "fleetfed keys crl, then copy the list to the brokers")
-    assert call(capsys, "keys", "crl", "--dir", keys)[0] == 0
-    assert call(capsys, "keys", "status", "--dir", keys)[0] == 0
-
-
-@pytest.mark.parametrize("content", [None, b"", b"-----END X509 CRL-----"])
-def test_unreadable_crl_error_names_the_file_and_remedy(
-    keys: Path, capsys: pytest.CaptureFixture[str], content: bytes | None
-) -> None:
-    path = keys / "tls" / "crl-site.pem"
-    path.unlink()
-    if content is not None:
-        path.write_bytes(content)
-    code, answer = call(capsys, "keys", "status", "--dir", keys)
-    assert code == 3
-    assert "crl-site.pem" in answer["detail"]
-    assert "fleetfed keys crl" in answer["detail"]
-
-
 def test_invalid_rotate_or_sign_arguments_are_rejected(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, answer = call(capsys, "keys", "rotate", "targets", "--replace", "nobody", "--dir", keys)
     assert code == 2
@@ -185,7 +161,7 @@ def test_unsigned_change_stays_staged_after_retry_and_renewal(
 def test_a_renewal_replaces_staged_metadata_that_has_expired(keys: Path) -> None:
     owners, now = Owners(keys / "trust"), unix_ms()
     owners.stage_renewal("targets", now=now, days=1)
-    assert owners.stage_renewal("targets", now=now + 2 * DAY) == now + 92 * DAY
+    assert owners.stage_renewal("targets", now=now + 2 * DAY) == now + 427 * DAY
 
 
 def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:

@@ -76,7 +76,7 @@ def asked(fleet: ComposeFleet, path: str) -> Any:
 
 
 def test_rerunning_key_setup_preserves_existing_identities(fleet: ComposeFleet) -> None:
-    sums = "find /etc/fleetfed/identity -type f ! -name sequence ! -name crl.pem -exec sha256sum {} + | sort"
+    sums = "find /etc/fleetfed/identity -type f ! -name sequence -exec sha256sum {} + | sort"
     before = fleet.inside("north-gateway", "sh", "-c", sums)
     fleet.compose("up", "--no-build", "--no-deps", "keys")
     assert "13 identities already existed, 0 are new" in fleet.log("keys")

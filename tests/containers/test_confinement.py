@@ -10,7 +10,6 @@ from fleetfed_testing.compose_fleet import DEVICES, PROJECT, ComposeFleet, run
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
-SETUP = ("keys", "renewal")
 ROLES = ("coordinator", "operator", "cloud-broker", "north-broker", "north-gateway", "south-gateway", *DEVICES)
 
 
@@ -98,8 +97,8 @@ def test_a_secret_is_mounted_in_its_owners_container_alone(fleet: ComposeFleet) 
         for mount in fleet.inspect(service)["Mounts"]:
             if mount["Type"] == "volume" and not mount["Name"].endswith("-state"):
                 users.setdefault(mount["Name"], []).append(service)
-                assert not mount["RW"] or service in {*SETUP, "operator", "postgres", "prometheus"}, (service, mount)
-    assert all(len([each for each in services if each not in SETUP]) <= 1 for services in users.values()), users
+                assert not mount["RW"] or service in {"keys", "operator", "postgres", "prometheus"}, (service, mount)
+    assert all(len([each for each in services if each != "keys"]) <= 1 for services in users.values()), users
     modes = fleet.inside("north-gateway", "sh", "-c", "find /etc/fleetfed/identity -type f -printf '%m\\n' | sort -u")
     assert modes.split() == ["600"]
 

@@ -67,10 +67,9 @@ def test_every_alert_fires_on_its_trigger_series_and_not_on_healthy_data(tmp_pat
 
 
 @pytest.mark.needs("promtool")
-def test_devices_metadata_has_a_shorter_expiry_alert_threshold(tmp_path: Path) -> None:
-    """It is good for a week and published anew each day, so a warning of two weeks would never end."""
+def test_trust_expiry_alert_fires_60_days_ahead(tmp_path: Path) -> None:
     series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="devices"}'
-    cases = [("FleetfedTrustExpires", {series: f"{days * 86400}x200"}, fires) for days, fires in ((7, 0), (2, 1))]
+    cases = [("FleetfedTrustExpires", {series: f"{days * 86400}x200"}, fires) for days, fires in ((61, 0), (60, 1))]
     done = _replay(tmp_path, cases)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.brokers import Embedded
 from fleetfed_testing.enrollment import EnrollmentHarness
-from fleetfed_testing.scraping import Scrape, complete, get, scrape
+from fleetfed_testing.scraping import Scrape, get, scrape
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import eventually
 
@@ -69,7 +69,6 @@ async def test_enrollment_service_exports_metrics_and_readiness(tmp_path: Path, 
         assert missing(seen, MetricSource.ENROLLER) == set()
         assert seen.value("fleetfed_enrollments_total") == 1
         assert seen.value("fleetfed_rejected_total", reason="spent_token", failure="poisoning") == 2
-        assert (seen.value("fleetfed_revocations_expiry_timestamp_seconds") or 0) > 1e9
         assert seen.labeled("fleetfed_certificate_expiry_timestamp_seconds", "certificate") == {"identity", "tls"}
         assert await asyncio.to_thread(get, ports[0], "/readyz") == (200, "ok\n")
     finally:
@@ -99,10 +98,3 @@ async def test_service_fails_to_start_when_its_monitoring_port_is_in_use(
     with pytest.raises(ConfigError, match="cannot listen on"):
         await service.run()
     enrollment.enroller.close()
-
-
-def test_enrollment_service_without_crl_output_reports_zero_expiry(tmp_path: Path) -> None:
-    enrollment = EnrollmentHarness(tmp_path)
-    samples = complete(EnrollService(enrollment.enroller, enrollment.settings).collect())
-    enrollment.enroller.close()
-    assert samples.value("fleetfed_revocations_expiry_timestamp_seconds") == 0

@@ -8,15 +8,12 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
-import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import yaml
-from fleetfed_testing.brokers import free_port
 from fleetfed_testing.impostor import commit_to_one, impostor
 from fleetfed_testing.local_fleet import prepared, running
 from fleetfed_testing.monitored_fleet import (
@@ -36,12 +33,9 @@ from fleetfed_testing.prometheus import ALERTS
 from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.trainers import DRIFTED
 
-from fleetfed.cloud_coordinator.authority.keys.keyring import DEFAULT_DAYS, Keyring, NewMember
-from fleetfed.cloud_coordinator.authority.keys.owners import TARGETS_DAYS
-from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HOST, toml
-from fleetfed.shared.clock import unix_ms
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.shared.trust.expiry import LIFELONG_DAYS, METADATA_DAYS
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
@@ -50,11 +44,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("prometheus")]
 LONGEST: Final = 900.0
 """Seconds: the longest ``for`` that a rule has."""
 _SELECTOR: Final = re.compile(r"\b(?:(?:fleetfed|process)_\w+|up)\b(?:\{[^}]*\})?")
-_NOT_IN_THIS_FLEET: Final = {
-    # There is no enrollment service.
-    "fleetfed_revocations_expiry_timestamp_seconds",
-    'fleetfed_trust_expiry_timestamp_seconds{metadata="devices"}',
-}
 
 _ROUNDS: Final[dict[str, Any]] = {"deadline": 5.0, "expires": 8.0, "start_when": 2}
 
@@ -86,7 +75,7 @@ async def test_healthy_fleet_fires_no_alerts(tmp_path: Path) -> None:
             assert {rule["name"] for rule in found} == {rule["alert"] for group in shipped for rule in group["rules"]}
             assert [rule for rule in found if rule["health"] != "ok" or rule.get("lastError")] == []
             selectors = {selector for rule in found for selector in _SELECTOR.findall(rule["query"])}
-            assert {each for each in selectors if not prometheus.shows(each)} == _NOT_IN_THIS_FLEET
+            assert {each for each in selectors if not prometheus.shows(each)} == set()
 
 
 async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: Path) -> None:
@@ -235,8 +224,8 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
                 "FleetfedCertificateExpires": [{"certificate": kind, **north} for kind in ("identity", "tls")],
             }
         )
-        await reissue(fleet, keyring, "g-north", days=DEFAULT_DAYS)
-        await publish(fleet, days=TARGETS_DAYS)
+        await reissue(fleet, keyring, "g-north", days=LIFELONG_DAYS)
+        await publish(fleet, days=METADATA_DAYS)
         await prometheus.until(quiet=("FleetfedTrustExpires", "FleetfedCertificateExpires"))
 
         await fleet.kill("d-02")
@@ -249,7 +238,7 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
         await publish(fleet, days=0, seconds=5)
         # The failed round is due again, and cannot open with stale trust metadata.
         await prometheus.until(firing={"FleetfedTrustStale": everybody, "FleetfedRoundsWait": everybody[:1]})
-        await publish(fleet, days=TARGETS_DAYS)
+        await publish(fleet, days=METADATA_DAYS)
         await prometheus.until(quiet=("FleetfedTrustStale",))
 
 
@@ -289,31 +278,3 @@ async def test_commit_to_a_single_update_fires_the_commits_rejected_alert(tmp_pa
         # The round ends as any other, and with it what is counted.
         await fleet.start_again(COORDINATOR)
         await prometheus.until(firing={"FleetfedCommitsRejected": [instance(fleet, "g-north")]})
-
-
-async def test_expiring_revocation_list_fires_an_alert_until_renewed(tmp_path: Path) -> None:
-    async with prepared(tmp_path / "fleet", metrics=True, devices=1) as fleet:
-        keyring = fleet.lay_out()
-        issued = keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=(HOST,))], now=unix_ms())
-        update_trust(keyring, issued, now=unix_ms())
-        directory = fleet.directory.path / "enroll"
-        enroll = (sys.executable, "-P", "-m", "fleetfed.cli.enroll")
-
-        def ask(*arguments: str) -> None:
-            subprocess.run([*enroll, *arguments, "--dir", str(directory)], check=True, capture_output=True)
-
-        keyring.write_crl(now=unix_ms(), days=10)
-        ask("init", "--identity", str(keyring.identity_directory("enroller")), "--keys", str(keyring.directory))
-        listen = f"{HOST}:{free_port()}"
-        settings = (directory / "enroll.toml").read_text().replace("port = 8443", "port = 0")
-        tables = {"monitoring": {"listen": listen}, "broker": {"out": "broker"}}
-        (directory / "enroll.toml").write_text(settings + toml(tables))
-        ask("files")
-        await fleet.fleet.supervisor.start("enroller", (*enroll, "run", "--dir", str(directory)))
-        fleet.fleet.listens = {"enroller": listen}
-        async with monitored(fleet) as prometheus:
-            await prometheus.until(firing={"FleetfedRevocationsExpire": [{"instance": listen}]})
-            keyring.write_crl(now=unix_ms())
-            ask("import", "--keys", str(keyring.directory))
-            ask("files")
-            await prometheus.until(quiet=("FleetfedRevocationsExpire",))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.inventory import render_inventory
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
@@ -22,13 +22,11 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.tuf import Targets
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
 
 INVENTORY: Final = "inventory.toml"
 BUNDLE: Final = "bundle-site.crt"
 CRL: Final = "crl-site.pem"
-REVOCATIONS: Final = "revocations.bin"
 OWNERS: Final = "bundle.bin"
 """The owners' part of the trust metadata."""
 
@@ -52,23 +50,6 @@ def import_authority(keyring: Keyring, directory: Path) -> list[Path]:
     for name, data in found.items():
         write_atomic(directory / name, data)
     return [directory / name for name in found]
-
-
-def imported_revocations(enroller: Enroller, *, now: int) -> Revocations | None:
-    """Return the authority's revocation list; None if it has signed none.
-
-    Raises:
-        ConfigError: the list is not signed by the authority.
-    """
-    path = enroller.settings.authority / REVOCATIONS
-    if not path.exists():
-        return None
-    verifier = enroller.identity.verifier()
-    try:
-        verifier.restore(path.read_bytes(), now=now)
-    except RemoteProtocolError as error:
-        raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import` again") from error
-    return verifier.revocations
 
 
 def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:

@@ -19,10 +19,9 @@ from typing import Final
 
 from fleetfed.broker.inventory import BrokerMember, Inventory, load_inventory
 from fleetfed.broker.render import render_acl
-from fleetfed.cloud_coordinator.authority.enrollment.authority import BUNDLE, CRL, INVENTORY, REVOCATIONS
+from fleetfed.cloud_coordinator.authority.enrollment.authority import BUNDLE, CRL, INVENTORY
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
-from fleetfed.shared.clock import DAY, format_time
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import DISK, write_atomic
 from fleetfed.shared.trust import x509
@@ -31,7 +30,6 @@ from fleetfed.shared.wire.topics import MemberKind
 _log = logging.getLogger(__name__)
 
 CURRENT: Final = "current"
-_WARN: Final = 14 * DAY
 _PATIENCE: Final = 60
 """Seconds that the command of ``reload`` may take."""
 
@@ -47,7 +45,11 @@ def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -
         bundle, crl = (authority / BUNDLE).read_bytes(), (authority / CRL).read_bytes()
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed-enroll import --keys DIR`") from error
-    _warn_of_age(authority / CRL, now)
+    try:
+        # A broker that loads a corrupt list rejects every client.
+        x509.earliest_end(authority / CRL)
+    except ValueError as error:
+        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed-enroll import --keys DIR`") from error
     inventory = _inventory(load_inventory(authority / INVENTORY), enroller, settings)
     files = {
         "ca.pem": bundle + enroller.tls_authority,
@@ -104,20 +106,6 @@ def _inventory(base: Inventory, enroller: Enroller, settings: BrokerFiles) -> In
         if listed:
             members[device.id] = BrokerMember(MemberKind.DEVICE, device.site)
     return dataclasses.replace(base, members=members, denied=tuple(denied), topic_prefix=settings.topic_prefix)
-
-
-def _warn_of_age(path: Path, now: int) -> None:
-    try:
-        until = x509.earliest_end(path)
-    except ValueError as error:
-        raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import --keys DIR`") from error
-    if until - now < _WARN:
-        _log.warning(
-            "%s expires on %s, after which brokers will reject all clients. Run `fleetfed keys crl`, then "
-            "`fleetfed-enroll import`",
-            path,
-            format_time(until),
-        )
 
 
 def _reload(command: tuple[str, ...]) -> None:

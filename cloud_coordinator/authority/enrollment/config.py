@@ -12,6 +12,7 @@ from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import check_prefix
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.logs import LogFormat
+from fleetfed.shared.trust.expiry import LIFELONG_DAYS
 
 SETTINGS: Final = "enroll.toml"
 
@@ -65,8 +66,7 @@ class EnrollConfig:
         authority: The directory for files from the offline authority. See `fleetfed-enroll import`.
         host: The address to listen on.
         port: The TCP port to listen on.
-        days: The certificate lifetime, in days. Devices renew halfway through it.
-        grace_days: The grace period for renewing an expired certificate, in days.
+        days: The lifetime of new certificates, in days. Devices renew halfway through it, or at any time later.
         broker: Where to write the broker's files. If omitted, none are written.
         limits: The limits on connections and requests.
         monitoring: The metrics endpoint.
@@ -78,8 +78,7 @@ class EnrollConfig:
     authority: Path
     host: Annotated[str, Length(1, 253)] = "0.0.0.0"  # noqa: S104 - devices come from anywhere
     port: Annotated[int, Range(0, 65535)] = 8443
-    days: Annotated[int, Range(1, 366)] = 30
-    grace_days: Annotated[int, Range(0, 366)] = 60
+    days: Annotated[int, Range(1, LIFELONG_DAYS)] = LIFELONG_DAYS
     broker: BrokerFiles | None = None
     limits: EnrollmentLimits = field(default_factory=EnrollmentLimits)
     monitoring: MonitoringConfig = field(default_factory=MonitoringConfig)

@@ -6,7 +6,6 @@ Rejections are only counted, because anybody can cause them.
 
 from __future__ import annotations
 
-import getpass
 import os
 import re
 import ssl
@@ -35,7 +34,7 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     TlsAuthority,
     read_request,
 )
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog
+from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog, current_user
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates, enrollment
@@ -50,8 +49,9 @@ from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
-CRL_DAYS: Final = 30
-"""Days until the TLS revocation list expires; the running service writes it every day."""
+REVOCATIONS: Final = "revocations.bin"
+_ANSWERS_KEPT: Final = 30 * DAY
+"""For this long, a device that lost an answer can repeat its request."""
 DEVICE_PREFIX: Final = "d-"
 """Prefix of the ids of enrolled devices, so that no token can be made for a gateway's id."""
 _RENEWABLE: Final = 4
@@ -275,12 +275,10 @@ class Enroller:
             raise RemoteProtocolError(RejectReason.WRONG_OWNER, f"{device.id} does not belong to {ask.owner}")
         if tls_key != device.tls_key:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{device.id} is enrolled with a different TLS key")
-        latest = self._store.certificates(device.id)[-1]
-        if now > latest.not_after + self.settings.grace_days * DAY:
-            raise RemoteProtocolError(
-                RejectReason.NOT_ENROLLED,
-                f"the certificate for {device.id} expired too long ago; enroll the device again",
-            )
+        issued, listed = self._store.certificates(device.id), self.imported_revocations(now=now)
+        if listed is not None and any(each.serial in listed.serials for each in issued):
+            raise RemoteProtocolError(RejectReason.REVOKED, f"the authority has revoked {device.id}")
+        latest = issued[-1]
         is_own = latest.serial // SERIALS == self.identity.certificate.serial
         if is_own and now < latest.not_before + (latest.not_after - latest.not_before) // _RENEWABLE:
             # The device lost the last answer, or its clock is wrong: neither needs another certificate.
@@ -389,6 +387,22 @@ class Enroller:
             self._audit.append(*deeds, now=now)
         return list(chosen.values()), message
 
+    def imported_revocations(self, *, now: int) -> Revocations | None:
+        """Return the authority's revocation list; None if it has signed none.
+
+        Raises:
+            ConfigError: the list is not signed by the authority.
+        """
+        path = self.settings.authority / REVOCATIONS
+        if not path.exists():
+            return None
+        verifier = self.identity.verifier()
+        try:
+            verifier.restore(path.read_bytes(), now=now)
+        except RemoteProtocolError as error:
+            raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import` again") from error
+        return verifier.revocations
+
     def revocations(self) -> bytes | None:
         """Return the revocation list that was signed last."""
         with self._lock:
@@ -419,7 +433,7 @@ class Enroller:
         self._store.put_fact(name, str(number).encode())
         return number
 
-    def crl(self, *, now: int, days: int = CRL_DAYS) -> bytes:
+    def crl(self, *, now: int) -> bytes:
         """Return the TLS revocation list of enrolled devices, PEM."""
         with self._lock:
             void = {each.id: each.revoked for each in self._store.devices() if each.revoked}
@@ -429,7 +443,7 @@ class Enroller:
                 for each in self._store.certificates()
                 if each.device in void and each.not_after > now - DAY
             ]
-            return self._authority.revocation_list(revoked, now=now, days=days)
+            return self._authority.revocation_list(revoked, now=now)
 
     @property
     def tls_authority(self) -> bytes:
@@ -457,7 +471,7 @@ class Enroller:
     def tidy(self, *, now: int) -> None:
         """Delete answers that no device can need any more."""
         with self._writing():
-            self._store.forget_answers(now)
+            self._store.forget_answers(now - _ANSWERS_KEPT)
 
     def check_audit_log(self, *, now: int) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""
@@ -474,11 +488,7 @@ class Enroller:
 
     def _deed(self, what: str, **about: str) -> AuditEntry:
         """Return an entry for the audit log about whoever runs this command, or called `sudo` to do so."""
-        try:
-            who = os.environ.get("SUDO_USER") or getpass.getuser()
-        except (KeyError, OSError):
-            who = f"uid {os.getuid()}"
-        return AuditEntry(who=who, what=what, about=about)
+        return AuditEntry(who=current_user(), what=what, about=about)
 
 
 def _last_logged_serial(log: Path) -> int:

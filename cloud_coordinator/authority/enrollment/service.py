@@ -13,7 +13,6 @@ Errors are ``{"error": label, "detail": what to do}``, with a label of `RejectRe
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import ssl
 import time
@@ -25,7 +24,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from fleetfed.cloud_coordinator.authority.enrollment.broker_files import CURRENT, write_broker_files
+from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.listener import Listener, household
@@ -37,7 +36,6 @@ from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.rate_limit import RateLimiter
 from fleetfed.shared.node.service import Service
-from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
 
@@ -120,8 +118,10 @@ class EnrollService(Service):
         except RemoteProtocolError as error:
             _log.warning("%s: rejected a request to %s: %s", request.remote, purpose, error)
             return _rejection(error)
-        except StorageError as error:
-            _log.error("%s: cannot %s because the device registry failed: %s", request.remote, purpose, error)
+        except (StorageError, ConfigError) as error:
+            _log.error(
+                "%s: cannot %s because the registry or an imported file failed: %s", request.remote, purpose, error
+            )
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "storage", "try again later")
         _log.info("%s: answered the request to %s", request.remote, purpose)
         self._files_due.set()
@@ -172,24 +172,14 @@ class EnrollService(Service):
         common_metrics.add_failures(samples, common_metrics.add_rejections(samples, self._rejected()))
         common_metrics.add_files(samples, self._settings.state, self._settings.identity)
         samples.set("fleetfed_enrollments_total", self.enroller.issued)
-        samples.defer(lambda: self._add_revocation_list(samples))
         return samples
-
-    def _add_revocation_list(self, samples: Samples) -> None:
-        """Add the expiry of the list that brokers read; nothing if it cannot be read, which brokers cannot either."""
-        name, files = "fleetfed_revocations_expiry_timestamp_seconds", self._settings.broker
-        if files is None:
-            samples.set(name, 0)
-            return
-        with contextlib.suppress(OSError, ValueError):
-            samples.set(name, x509.earliest_end(files.out / CURRENT / "crl.pem") / 1000)
 
     def _rejected(self) -> dict[str, int]:
         dropped = Counter({RejectReason.OVERLOADED: self.listener.dropped if self.listener else 0})
         return {str(reason): count for reason, count in (Counter(self.enroller.rejected) + dropped).items()}
 
     async def _daily(self) -> None:
-        """Write the lists again before they expire, and after each enrollment if devices are listed."""
+        """Apply imported files and delete old answers: daily, and after each enrollment if devices are listed."""
         listed = self._settings.broker is not None and self._settings.broker.listed
         due = time.monotonic() + _DAY
         while True:

@@ -239,9 +239,9 @@ class EnrollmentStore:
         self._db.execute("INSERT INTO answer VALUES (?, ?, ?)", (request, answer, serial))
 
     def forget_answers(self, before: int) -> None:
-        """Delete answers whose certificates expired before ``before``."""
+        """Delete answers whose certificates were issued before ``before``."""
         self._db.execute(
-            "DELETE FROM answer WHERE serial IN (SELECT serial FROM certificate WHERE not_after < ?)", (before,)
+            "DELETE FROM answer WHERE serial IN (SELECT serial FROM certificate WHERE not_before < ?)", (before,)
         )
 
     def fact(self, name: str) -> bytes | None:

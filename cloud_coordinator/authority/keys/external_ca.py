@@ -36,6 +36,8 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     """Return a CA's certificate chain and its revocation list (PEM or DER), both as PEM.
 
+    Of several lists, the last one counts. In a site broker's files, that is the enrollment service's.
+
     Raises:
         ConfigError: the chain has no root, or the list is invalid, has expired or is from another CA.
     """
@@ -43,7 +45,8 @@ def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     if not any(each.issuer == each.subject for each in certificates):
         raise ConfigError(f"{chain} has no root certificate, which brokers need; append the rest of the chain")
     try:
-        revoked = x509.load_pem_x509_crl(data) if b"-----BEGIN" in data else x509.load_der_x509_crl(data)
+        last = data.rfind(b"-----BEGIN X509 CRL")
+        revoked = x509.load_pem_x509_crl(data[last:]) if last >= 0 else x509.load_der_x509_crl(data)
     except ValueError as error:
         raise ConfigError(f"{crl} is not a revocation list; expected PEM or DER format") from error
     issuers = (each.public_key() for each in certificates if each.subject == revoked.issuer)
@@ -52,4 +55,6 @@ def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
     if until <= now:
         raise ConfigError(f"{crl} is valid only until {format_time(until)}; get the CA's current list")
+    # A root needs no chain.
+    certificates = [each for each in certificates if each.subject == each.issuer == revoked.issuer] or certificates
     return b"".join(each.public_bytes(Encoding.PEM) for each in certificates), revoked.public_bytes(Encoding.PEM)

@@ -6,6 +6,7 @@
       authority.key  authority.bin  authority.sequence   the fleet's authority; keep this directory offline
       fleet.toml        fleet name and authority public key (hex); public
       members.json      every certificate ever issued
+      audit.jsonl       who extended which certificate
       enrollers/        certificates of the enrollment services, whose own certificates count for devices
       coordinators/     certificates of the coordinators, whose keys trust metadata names
       trust/            the owners' part of the trust metadata, see `fleetfed.cloud_coordinator.authority.keys.owners`
@@ -26,19 +27,21 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Annotated, Final, Self
+from typing import Annotated, Self
 
 import tomli_w
 
-from fleetfed.cloud_coordinator.authority.keys.pki import CRL_DAYS, BrokerPort, MemberRole, Pki
+from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole, Pki, external_expiries
 from fleetfed.shared import config
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.audit.log import AuditEntry, AuditLog, current_user
+from fleetfed.shared.clock import DAY, format_time
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import certificates, enrollment
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
-from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
+from fleetfed.shared.trust.expiry import LIFELONG_DAYS, Expiry, is_limited
+from fleetfed.shared.trust.identity import CERTIFICATE_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
@@ -47,9 +50,6 @@ from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
-
-_AUTHORITY_DAYS: Final = 20 * 365
-DEFAULT_DAYS: Final = 730
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +74,7 @@ class NewMember:
     site: str = CLOUD_SITE
     upstream: str = CLOUD_SITE
     owner: str = ""
-    days: Annotated[int, Range(1, 36_500)] = DEFAULT_DAYS
+    days: Annotated[int, Range(1, LIFELONG_DAYS)] = LIFELONG_DAYS
     hosts: Annotated[tuple[str, ...], Length(0, 64)] = ()
     listener: BrokerPort = BrokerPort.SITE
     key: str = ""
@@ -110,7 +110,7 @@ class NewMember:
             raise ConfigError(f"{self.id}: a hostname is empty or not ASCII; write international names as xn--…")
         if self.key and self.role.certified is None:
             raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --key")
-        if not 1 <= self.days <= 36_500:
+        if not 1 <= self.days <= LIFELONG_DAYS:
             raise ConfigError(f"{self.id}: the validity period must be between 1 and 36500 days, not {self.days}")
         return self
 
@@ -122,6 +122,7 @@ class IssuedIdentity:
     Attributes:
         serial: the serial of the fleet certificate. A broker has none, so its number exists only here.
         not_before, not_after: unix milliseconds.
+        public_key: the signing key, in hex; empty for a broker.
         revoked: unix milliseconds; 0 for not revoked.
 
     The other attributes are as in `NewMember`.
@@ -135,6 +136,8 @@ class IssuedIdentity:
     owner: str = ""
     not_before: int
     not_after: int
+    public_key: str = ""
+    listener: BrokerPort = BrokerPort.SITE
     revoked: int = 0
 
 
@@ -188,11 +191,11 @@ class Keyring:
             id="authority",
             site=CLOUD_SITE,
             not_before=now,
-            not_after=now + _AUTHORITY_DAYS * DAY,
+            not_after=now + LIFELONG_DAYS * DAY,
             public_key=authority.public,
         )
         write_atomic(directory / "authority.bin", certificates.issue(certificate, authority))
-        Pki.create(directory / "tls", fleet, now=now, days=_AUTHORITY_DAYS)
+        Pki.create(directory / "tls", fleet, now=now)
         keyring = cls(directory, fleet, authority)
         keyring._write(())
         # This file comes last because `load` reads it first: an incomplete directory is not a key directory.
@@ -234,10 +237,10 @@ class Keyring:
         """Return the path of the TLS revocation list (PEM) for a broker's port."""
         return self.directory / "tls" / f"crl-{listener}.pem"
 
-    def write_crl(self, *, now: int, days: int = CRL_DAYS) -> None:
-        """Write new TLS revocation lists; a broker rejects all clients once its list has expired."""
+    def write_crl(self, *, now: int) -> None:
+        """Write the brokers' CA bundles and TLS revocation lists again."""
         with self._locked():
-            Pki.open(self.directory / "tls").write_crl(now=now, days=days)
+            Pki.open(self.directory / "tls").write_crl(now=now)
 
     def add_ca(self, name: str, chain: Path, crl: Path, listener: BrokerPort, *, now: int) -> None:
         """Make brokers accept the TLS certificates of an external CA, or replace its revocation list.
@@ -289,7 +292,11 @@ class Keyring:
         with self._locked():
             members = self.members
             self._check_free(requests, members)
-            keys = {request.id: SigningKey.open(request.key) for request in requests if request.key}
+            keys = {
+                each.id: SigningKey.open(each.key) if each.key else SigningKey.generate()
+                for each in requests
+                if each.role.certified
+            }
             self._authority.unlock()
             serial = max((member.serial for member in members), default=0) + 1
             issued = tuple(
@@ -300,8 +307,10 @@ class Keyring:
                     site=request.site,
                     upstream=request.upstream,
                     owner=request.owner,
+                    listener=request.listener,
                     not_before=now,
                     not_after=now + request.days * DAY,
+                    public_key=keys[request.id].public.hex() if request.id in keys else "",
                 )
                 for number, request in enumerate(requests, start=serial)
             )
@@ -309,7 +318,14 @@ class Keyring:
             self._write((*members, *issued))
             for member, request in zip(issued, requests, strict=True):
                 directory = self.identity_directory(member.id)
-                self._write_signing_identity(member, directory, keys.get(member.id))
+                if member.id in keys:
+                    certificate, encoded = self._certify(member)
+                    Identity(
+                        key=keys[member.id],
+                        certificate=certificate,
+                        encoded_certificate=encoded,
+                        authority_key=self.authority_key,
+                    ).save(directory)
                 files = authorities.issue(
                     request.id, request.role, directory / TLS_DIRECTORY, hosts=request.hosts, now=now, days=request.days
                 )
@@ -319,6 +335,59 @@ class Keyring:
                     write_atomic(directory / TLS_DIRECTORY / "crl.pem", authorities.crl(request.listener).read_bytes())
                 progress(member)
         return issued
+
+    def extend(self, names: Sequence[str], *, now: int, days: int | None = None) -> tuple[IssuedIdentity, ...]:
+        """Write certificates that expire later, even for expired ones. Ids, keys and serial numbers stay the same.
+
+        Args:
+            names: ids of members.
+            now: unix milliseconds.
+            days: validity from now; None for each certificate's previous lifetime.
+
+        Raises:
+            ConfigError: a member is unknown or revoked, or its certificate lasts longer already.
+            StorageError: the registry is corrupt.
+        """
+        self._authority.unlock()
+        with self._locked():
+            live = {member.id: member for member in self.members if not member.revoked}
+            extended = {}
+            for name in names:
+                if (old := live.get(name)) is None:
+                    raise ConfigError(f"{name} is revoked or not a known member; see `fleetfed keys list`")
+                until = now + (days * DAY if days else old.not_after - old.not_before)
+                # A revocation lasts until the registry's date, so no certificate may outlive that date.
+                if until < old.not_after:
+                    raise ConfigError(
+                        f"{name} is already valid until {format_time(old.not_after)}; to shorten that, revoke the "
+                        "identity and issue a new one"
+                    )
+                extended[old.serial] = replace(old, not_before=now, not_after=until)
+            authorities = Pki.open(self.directory / "tls")
+            abouts = ({"id": each.id, "until": format_time(each.not_after)} for each in extended.values())
+            log = AuditLog(self.directory, self._authority, (self.directory / "authority.bin").read_bytes())
+            log.append(*(AuditEntry(who=current_user(), what="keys.extend", about=each) for each in abouts), now=now)
+            self._write([extended.get(member.serial, member) for member in self.members])
+            for member in extended.values():
+                directory, lifetime = self.identity_directory(member.id), (member.not_after - now) // DAY
+                authorities.extend(member.id, member.role, directory / TLS_DIRECTORY, now=now, days=lifetime)
+                if (crl := directory / TLS_DIRECTORY / "crl.pem").exists():
+                    # Copying the directory to the broker must not bring back an older list.
+                    write_atomic(crl, authorities.crl(member.listener).read_bytes())
+                    write_atomic(crl.with_name("ca.pem"), authorities.bundle(member.listener).read_bytes())
+                if member.public_key:
+                    write_atomic(directory / CERTIFICATE_FILE, self._certify(member)[1])
+        return tuple(extended.values())
+
+    def expiries(self) -> list[Expiry]:
+        """Return when limited certificates and external CAs expire, earliest first.
+
+        Raises:
+            StorageError: the registry, or a file of an external CA, is corrupt.
+        """
+        limited = (each for each in self.members if not each.revoked and is_limited(each.not_before, each.not_after))
+        found = [Expiry(name=each.id, at=each.not_after, serial=each.serial) for each in limited]
+        return sorted(found + external_expiries(self.directory / "tls"), key=lambda each: each.at)
 
     def authorities(self) -> tuple[Authority, ...]:
         """Return the authorities for trust metadata: this one, and for devices the enrollment services.
@@ -355,7 +424,7 @@ class Keyring:
 
         Args:
             names: ids, for all certificates of a member, or serial numbers; empty to only take over the entries of
-                ``active``.
+                ``active``. An enrolled device's serial number is added to the signed list only.
             now: unix milliseconds.
             active: the list that the fleet uses now, if it is another one; its entries are kept.
 
@@ -368,6 +437,9 @@ class Keyring:
             members, authorities = self.members, Pki.open(self.directory / "tls")
             # A crash between registry and lists may have left the lists outdated.
             self._revocation_lists(members, authorities, now=now, active=active)
+            # A service that has lost its registry cannot revoke these devices itself.
+            services = {member.serial for member in members if member.role is MemberRole.ENROLLER}
+            enrolled = {name: int(name) for name in names if name.isdecimal() and int(name) // SERIALS in services}
             named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
             for member in members:
                 for name in (member.id, str(member.serial)):
@@ -375,6 +447,9 @@ class Keyring:
                         named[name].append(member)
             chosen: set[int] = set()
             for name, known in named.items():
+                if not known and name in enrolled:
+                    chosen.add(enrolled[name])
+                    continue
                 if not known:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
                 live = [member.serial for member in known if not member.revoked]
@@ -384,7 +459,9 @@ class Keyring:
             changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
             if chosen:
                 self._write(changed)
-                self._revocation_lists(changed, authorities, now=now, active=active)
+                self._revocation_lists(
+                    changed, authorities, now=now, active=active, more=[each for each in chosen if each >= SERIALS]
+                )
         return tuple(member for member in changed if member.serial in chosen)
 
     def revocations(self) -> bytes | None:
@@ -406,7 +483,13 @@ class Keyring:
             ) from error
 
     def _revocation_lists(
-        self, members: Sequence[IssuedIdentity], authorities: Pki, *, now: int, active: Revocations | None
+        self,
+        members: Sequence[IssuedIdentity],
+        authorities: Pki,
+        *,
+        now: int,
+        active: Revocations | None,
+        more: Sequence[int] = (),
     ) -> None:
         """Bring both lists in line with the registry; a new list is signed only if its content changes."""
         void = [member for member in members if member.revoked]
@@ -421,7 +504,7 @@ class Keyring:
         # list are kept: a device of an enrollment service, or a member that this registry has lost.
         own = {m.serial for m in void if m.role.certified is not None and m.not_after > now}
         expired = {m.serial for m in members if m.not_after <= now}
-        listed = {serial for each in known for serial in each.serials} - expired
+        listed = {serial for each in known for serial in each.serials}.union(more) - expired
         serials = tuple(sorted(own | listed))
         # Enrollment services certify devices alone. A serial number that this registry has lost may be a gateway's.
         devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
@@ -462,11 +545,9 @@ class Keyring:
             if request.role is MemberRole.GATEWAY:
                 served[request.site] = request.id
 
-    def _write_signing_identity(self, member: IssuedIdentity, directory: Path, key: SigningKey | None) -> None:
+    def _certify(self, member: IssuedIdentity) -> tuple[Certificate, bytes]:
         role = member.role.certified
-        if role is None:
-            return
-        key = key or SigningKey.generate()
+        assert role is not None
         certificate = Certificate(
             serial=member.serial,
             role=role,
@@ -476,18 +557,12 @@ class Keyring:
             owner=member.owner,
             not_before=member.not_before,
             not_after=member.not_after,
-            public_key=key.public,
+            public_key=bytes.fromhex(member.public_key),
         )
-        identity = Identity(
-            key=key,
-            certificate=certificate,
-            encoded_certificate=certificates.issue(certificate, self._authority),
-            authority_key=self._authority.public,
-        )
+        encoded = certificates.issue(certificate, self._authority)
         if member.role in (MemberRole.ENROLLER, MemberRole.COORDINATOR):
-            path = self.directory / f"{member.role}s" / f"{member.serial}.bin"
-            write_atomic(path, identity.encoded_certificate)
-        identity.save(directory)
+            write_atomic(self.directory / f"{member.role}s" / f"{member.serial}.bin", encoded)
+        return certificate, encoded
 
     def _write(self, members: Sequence[IssuedIdentity]) -> None:
         # `asdict` and the option `indent` would each take a second for 50,000 members.

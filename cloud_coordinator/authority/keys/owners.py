@@ -29,6 +29,7 @@ from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
+from fleetfed.shared.trust.expiry import METADATA_DAYS
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, Root, Snapshot, Targets, Timestamp
@@ -40,8 +41,6 @@ _log = logging.getLogger(__name__)
 
 ROLES: Final = (Root.type, Targets.type, Snapshot.type, Timestamp.type)
 OFFLINE: Final = (Root.type, Targets.type)
-ROOT_DAYS: Final = 365
-TARGETS_DAYS: Final = 90
 _NAMED: Final = (files.POLICY, files.AUTHORITIES)
 
 
@@ -105,7 +104,6 @@ class Owners:
         policy: Policy,
         root: tuple[int, int] = (2, 3),
         targets: tuple[int, int] = (2, 3),
-        targets_days: int = TARGETS_DAYS,
         passphrase: str = "",
     ) -> Self:
         """Generate keys and the first metadata.
@@ -116,7 +114,6 @@ class Owners:
             now: unix milliseconds.
             policy: the first policy.
             root, targets: required signatures and number of keys.
-            targets_days: validity of the targets.
             passphrase: encrypts the offline keys, unless it is empty.
 
         Raises:
@@ -137,12 +134,12 @@ class Owners:
         made = {role: [Ed25519Key.of(private[name].public, name) for name in names[role]] for role in ROLES}
         thresholds = {Root.type: root[0], Targets.type: targets[0]}
         signers = {role: Signers(keys=made[role], threshold=thresholds.get(role, 1)) for role in ROLES}
-        first = authoring.root(1, now + ROOT_DAYS * DAY, signers)
+        first = authoring.root(1, now + METADATA_DAYS * DAY, signers)
         tuf.sign(first, *(private[name] for name in names[Root.type]))
         named = _files(policy, online.authorities)
         word = authoring.targets(
             1,
-            now + targets_days * DAY,
+            now + METADATA_DAYS * DAY,
             named,
             rounds=_public(online.coordinators),
             devices=_public(online.enrollers),
@@ -190,7 +187,7 @@ class Owners:
         now: int,
         policy: Policy | None = None,
         online: OnlineServices | None = None,
-        days: int = TARGETS_DAYS,
+        days: int = METADATA_DAYS,
     ) -> None:
         """Stage the next targets; values that are not given come from the staged targets, or from the current ones.
 
@@ -236,7 +233,7 @@ class Owners:
         now: int,
         rotate: str = "",
         remove: Sequence[str] = (),
-        days: int = ROOT_DAYS,
+        days: int = METADATA_DAYS,
         successor: SigningKey | None = None,
         passphrase: str = "",
     ) -> list[str]:
@@ -296,9 +293,9 @@ class Owners:
             if days:
                 _log.warning("--days does not apply to staged metadata. Run `fleetfed keys sign --discard` first")
             return expires
-        stage, default = (self.stage_root, ROOT_DAYS) if role == Root.type else (self.stage_targets, TARGETS_DAYS)
-        stage(now=now, days=days or default)
-        return now + (days or default) * DAY
+        stage = self.stage_root if role == Root.type else self.stage_targets
+        stage(now=now, days=days or METADATA_DAYS)
+        return now + (days or METADATA_DAYS) * DAY
 
     def staged(self, cls: type[tuf.S]) -> Metadata[tuf.S] | None:
         """Return the staged metadata; None if there is none."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final, Self
 
@@ -18,12 +18,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from fleetfed.shared.clock import to_datetime
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust.expiry import LIFELONG_DAYS
 
-CA_DAYS: Final = 10 * 365
-_BACKDATED: Final = timedelta(minutes=5)
-"""Certificates start in the past: devices' clocks are often late, and a certificate must be valid at once."""
+_BACKDATED: Final = timedelta(days=20 * 365)
+"""Certificates and lists start in the past, so that a machine with a stale clock accepts them. A fixed date would not
+do: of two lists, OpenSSL uses the one that starts later."""
 _DEVICE: Final = "device"
 
 ClientKey = ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
@@ -47,7 +49,7 @@ class TlsAuthority:
 
     @classmethod
     def create(
-        cls, certificate: Path, key: Path, fleet: str, name: str, *, now: int, days: int = CA_DAYS, devices: bool
+        cls, certificate: Path, key: Path, fleet: str, name: str, *, now: int, days: int = LIFELONG_DAYS, devices: bool
     ) -> Self:
         """Create an authority and write its two files, the key last.
 
@@ -61,7 +63,7 @@ class TlsAuthority:
                 that (extended key usage, name constraint).
         """
         private = new_key()
-        at, subject = _datetime(now), _name(fleet, "authority", f"{fleet} {name} CA")
+        at, subject = to_datetime(now), _name(fleet, "authority", f"{fleet} {name} CA")
         builder = (
             _builder(subject, subject, private.public_key(), at, at + timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -116,7 +118,7 @@ class TlsAuthority:
             days: validity.
             hosts: names and addresses that clients connect to; empty for a client's certificate.
         """
-        at = _datetime(now)
+        at = to_datetime(now)
         # A certificate that outlives its authority would stop working without a warning.
         until = min(at + timedelta(days=days), self._certificate.not_valid_after_utc)
         usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
@@ -133,20 +135,23 @@ class TlsAuthority:
             )
         return builder.sign(self._key, hashes.SHA256())
 
-    def revocation_list(self, revoked: Iterable[RevokedCertificate], *, now: int, days: int) -> bytes:
-        """Return a revocation list, PEM; brokers reject all clients once it is older than ``days``."""
-        at = _datetime(now)
+    def revocation_list(self, revoked: Iterable[RevokedCertificate], *, now: int) -> bytes:
+        """Return a revocation list, PEM. It lasts as long as the authority: an expired list rejects every client."""
+        at = to_datetime(now)
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._certificate.subject)
             .last_update(at - _BACKDATED)
-            .next_update(at + timedelta(days=days))
+            .next_update(self._certificate.not_valid_after_utc)
             .add_extension(x509.CRLNumber(now), critical=False)
             .add_extension(self._identifier(), critical=False)
         )
         for each in revoked:
             builder = builder.add_revoked_certificate(
-                x509.RevokedCertificateBuilder().serial_number(each.serial).revocation_date(_datetime(each.at)).build()
+                x509.RevokedCertificateBuilder()
+                .serial_number(each.serial)
+                .revocation_date(to_datetime(each.at))
+                .build()
             )
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
@@ -235,7 +240,3 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
-
-
-def _datetime(now: int) -> datetime:
-    return datetime.fromtimestamp(now / 1000, UTC)

@@ -1,30 +1,26 @@
-"""Collect the expiry of all trust roles and revocation lists, for `fleetfed keys status`."""
+"""Collect the expiry of trust metadata, limited certificates and external CAs, for `fleetfed keys status`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE, Owners
-from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.control.replies import TrustStatus
-from fleetfed.shared.errors import StorageError
-from fleetfed.shared.trust import tuf, x509
+from fleetfed.shared.trust import tuf
+from fleetfed.shared.trust.expiry import NOTICE, Expiry
 from fleetfed.shared.trust.store import WARN_BEFORE
 from fleetfed.shared.trust.tuf import Root, Targets
-
-_MEMBER_WARNING: Final = 60 * DAY
-_CRL_WARNING: Final = 30 * DAY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleStatus:
-    """The status of one trust role or one revocation list.
+    """The status of one trust role, member or external CA.
 
     Attributes:
-        role: name of the role; ``crl-site`` and ``crl-cloud`` are the brokers' revocation lists.
+        role: the trust role, the member's role, or ``ca``.
         version: the current version; 0 if it has none.
         keys: names of its keys.
         signatures: required signatures and number of keys.
@@ -43,7 +39,7 @@ class RoleStatus:
 
 
 def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, now: int) -> list[RoleStatus]:
-    """Return the status of all roles and lists.
+    """Return the status of all trust roles, online services, limited certificates and external CAs.
 
     Args:
         owners: owners' part of the trust metadata.
@@ -52,19 +48,20 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
         now: unix milliseconds.
 
     Raises:
-        StorageError: a revocation list is missing or corrupt.
+        StorageError: the registry, or a file of an external CA, is corrupt.
     """
     found = []
     for cls, part in ((Root, owners.root), (Targets, owners.targets)):
         expires = tuf.millis(part.signed.expires)
-        warning = f"fleetfed keys renew {cls.type}" if expires - now <= WARN_BEFORE[cls.type] else ""
+        warning = "fleetfed keys renew" if expires - now <= WARN_BEFORE[cls.type] else ""
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
         versions, expiries = live.versions, live.expiries
         for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
             if role in expiries:
                 expires = expiries[role]
-                warning = "" if expires - now > WARN_BEFORE[role] else "check that the coordinator is running"
+                remedy = "fleetfed-enroll publish" if role == tuf.DEVICES else "check that the coordinator is running"
+                warning = "" if expires - now > WARN_BEFORE[role] else remedy
                 found.append(_row(owners, role, versions[role], expires, now, warning))
         behind = [role for role in OFFLINE if versions.get(role, 0) < _version(owners, role)]
         if behind:
@@ -72,43 +69,33 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
     for missing in owners.missing():
         needs = f"fleetfed keys sign: {missing.needs} more of {', '.join(missing.by)}"
         found = [_with_action(row, needs) if row.role == missing.role else row for row in found]
+    return found + _certificates(owners, keyring, now)
+
+
+def _certificates(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
+    roles, expiries = {member.serial: member.role.value for member in keyring.members}, keyring.expiries()
+    unlisted = set()
     for role, delegation in ((MemberRole.COORDINATOR, tuf.ROUNDS), (MemberRole.ENROLLER, tuf.DEVICES)):
-        listed = tuf.keys_of(owners.targets.signed, delegation)
-        for certificate in keyring.online(role):
-            left = certificate.not_after - now
-            warning = "issue a new identity, then revoke this one" if left <= _MEMBER_WARNING else ""
-            if certificate.key_id not in listed:
-                warning = "not listed in targets; run `fleetfed keys sign`"
-            found.append(
-                RoleStatus(
-                    role=role.value,
-                    version=0,
-                    keys=(certificate.id,),
-                    signatures="1 of 1",
-                    expires=certificate.not_after,
-                    days=left / DAY,
-                    warning=warning,
-                )
-            )
-    return [*found, *(_crl(keyring, listener, now) for listener in BrokerPort)]
-
-
-def _crl(keyring: Keyring, listener: BrokerPort, now: int) -> RoleStatus:
-    path = keyring.crl_file(listener)
-    try:
-        expires = x509.earliest_end(path)
-    except (OSError, ValueError) as error:
-        raise StorageError(f"{path}: {error}; regenerate it with `fleetfed keys crl`") from error
-    warning = "fleetfed keys crl, then copy the list to the brokers" if expires - now <= _CRL_WARNING else ""
-    return RoleStatus(
-        role=f"crl-{listener}",
-        version=0,
-        keys=(),
-        signatures="-",
-        expires=expires,
-        days=(expires - now) / DAY,
-        warning=warning,
-    )
+        for service in keyring.online(role):
+            if (expiry := Expiry(name=service.id, at=service.not_after, serial=service.serial)) not in expiries:
+                expiries.append(expiry)
+            if service.key_id not in tuf.keys_of(owners.targets.signed, delegation):
+                unlisted.add(service.serial)
+    found = []
+    for each in expiries:
+        row = RoleStatus(
+            role=roles.get(each.serial, "ca"),
+            version=0,
+            keys=(each.name,),
+            signatures="-",
+            expires=each.at,
+            days=(each.at - now) / DAY,
+            warning=each.command if each.at - now <= NOTICE else "",
+        )
+        if each.serial in unlisted:
+            row = _with_action(row, "not listed in targets; run `fleetfed keys sign`")
+        found.append(row)
+    return found
 
 
 def _row(owners: Owners, role: str, version: int, expires: int, now: int, warning: str) -> RoleStatus:

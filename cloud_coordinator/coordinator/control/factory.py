@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
+from fleetfed.cloud_coordinator.coordinator.members.expiries import expiry_warnings
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
 from fleetfed.shared.control.replies import TaskList, TaskRow
@@ -71,6 +72,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         publisher=coordinator.status,
         warnings=lambda: (
             *models.warnings(),
+            *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,
             *releases.warnings(),
@@ -107,6 +109,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         ),
         keys=KeyCommands(
             largest_retained=config.broker.largest_retained,
+            store=shared.store,
             verifier=shared.verifier,
             trust=shared.trust,
             clock=clock,

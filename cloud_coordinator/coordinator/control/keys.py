@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.members.expiries import save_expiries
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import RevocationSummary, TrustStatus
@@ -29,6 +31,7 @@ class KeyCommands:
     """
 
     largest_retained: float
+    store: CoordinatorStore
     verifier: Verifier
     trust: TrustPublisher
     clock: Callable[[], int]
@@ -60,6 +63,8 @@ class KeyCommands:
 
         def apply() -> TrustStatus:
             self.registry.apply_policy()
+            if command.expiries is not None:
+                save_expiries(self.store, command.expiries)
             return report.trust_status(status)
 
         return apply
@@ -78,7 +83,7 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
     """Verify a revocation list; return it with its signer's certificate.
 
     There is one list, which the authority and the enrollment services sign in turn. A service may only add devices that
-    it enrolled itself: it can neither remove an entry nor revoke a gateway.
+    it or an earlier service enrolled: it can neither remove an entry nor revoke a gateway.
 
     Raises:
         CommandError: The signer or an entry is not allowed, or the list is older than the current one.
@@ -109,6 +114,8 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
             raise CommandError(
                 "unrevokes", f"the new revocation list omits {len(missing)} of the revoked serial numbers"
             )
-        if any(serial // SERIALS != by.serial for serial in after - before):
-            raise CommandError("not_its_devices", f"{by.id} may revoke only the devices that it enrolled")
+        if any(not 0 < serial // SERIALS <= by.serial for serial in after - before):
+            raise CommandError(
+                "not_its_devices", f"{by.id} may revoke only the devices that it or an earlier service enrolled"
+            )
     return revocations, by

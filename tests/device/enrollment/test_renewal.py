@@ -118,3 +118,17 @@ def test_identity_without_a_service_url_is_not_renewed(enrollment: EnrollmentHar
     assert threading.active_count() == running
     with pytest.raises(ConfigError, match="has no service URL"):
         enroll.renew(directory, now=NOW)
+
+
+def test_device_with_a_stale_clock_asks_once_per_doubt_and_the_service_decides(enrollment: EnrollmentHarness) -> None:
+    enrollment.enroll("d1", url=URL)
+    done: list[CertificateRenewed] = []
+    days = [1, 2000]
+    each = renewal(
+        enrollment, Clock(), done, lambda _, data: enrollment.enroller.answer(data, now=NOW + days.pop(0) * DAY)
+    )
+    for expected in ([], [NOW + 2030 * DAY]):
+        each.doubt()
+        each.step()
+        each.step()
+        assert [news.identity.certificate.not_after for news in done] == expected

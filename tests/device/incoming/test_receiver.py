@@ -209,3 +209,12 @@ def test_stored_revocation_list_is_restored_despite_an_unset_clock() -> None:
         after.receive(f"{ROOT}/b/plan", plan_message(), NOW)
     assert caught.value.reason is RejectReason.REVOKED
     assert len(kept) == 1
+
+
+def test_device_stops_claiming_the_gateways_certificate_once_it_is_extended() -> None:
+    each, known = receiver(), GATEWAY.certificate
+    each.receive(f"{ROOT}/d/d-1/dn/receipt", GATEWAY.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode(), NOW)
+    for until, claimed in ((known.not_after, known.serial), (known.not_after + 1, 0)):
+        presence = Presence(state=MemberState.READY, session=3, serial=known.serial, until=until)
+        each.receive(f"{ROOT}/b/node", codec.encode(presence), NOW)
+        assert each.node_serial == claimed

@@ -32,7 +32,7 @@ def test_expired_certificate_diagnosis_reports_expiry_and_current_time(fleet_pki
     assert "the TLS certificate of d-old" in problem
     assert problem.count("UTC") == 2
     assert "renew it" in problem
-    assert "set the clock" in find_local_problem(config, now=unix_ms() - 30 * DAY)
+    assert "set the clock" in find_local_problem(config, now=0)
     assert find_local_problem(dataclasses.replace(config, client_certificate=False), now=unix_ms()) == ""
 
 
@@ -74,10 +74,10 @@ def test_repeated_short_connections_suggest_a_duplicate_identity() -> None:
     assert trouble.lost(config, lasted=500.0, code=ReasonCode.SESSION_TAKEN_OVER)
 
 
-def test_certificate_expiry_warning_starts_two_weeks_before_expiry() -> None:
+def test_certificate_expiry_warning_starts_60_days_before_expiry() -> None:
     long, short = ValidityPeriod("g-north", 0, 730 * DAY), ValidityPeriod("d-07", 0, 30 * DAY)
-    assert expiry_warning("certificate", long, now=715 * DAY) == ""
-    assert "expires in 14 days" in expiry_warning("certificate", long, now=716 * DAY)
+    assert expiry_warning("certificate", long, now=669 * DAY) == ""
+    assert "expires in 60 days" in expiry_warning("certificate", long, now=670 * DAY)
     # Devices renew after half of their 30 days, or a little later.
     assert expiry_warning("certificate", short, now=19 * DAY) == ""
     assert "expired on" in expiry_warning("certificate", short, now=31 * DAY)

@@ -246,8 +246,8 @@ def test_expiring_and_expired_metadata_produce_warnings(tmp_path: Path) -> None:
     assert warnings(trust, NOW) == []
     (timestamp,) = warnings(trust, NOW + DAY)
     assert "timestamp expired" in timestamp
-    assert any("keys renew targets" in each for each in warnings(trust, NOW + 80 * DAY))
-    assert any("keys renew root" in each for each in warnings(trust, NOW + 340 * DAY))
+    assert any("targets expires" in each for each in warnings(trust, NOW + 80 * DAY))
+    assert any("root expires" in each for each in warnings(trust, NOW + 340 * DAY))
     assert store.status(NOW + DAY)["stale"]
     assert not store.status(NOW)["stale"]
 
@@ -276,7 +276,7 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("role", "left", "text"),
     [
-        ("root", 30 * DAY, "root expires in 30.0 days; run `fleetfed keys renew root`"),
+        ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew`"),
         ("devices", 1, "devices expires in 0.0 days; run `fleetfed-enroll publish`"),
         ("targets", 0, "targets expired 0.0 days ago"),
         (

@@ -202,12 +202,12 @@ def test_claimed_site_tolerates_arbitrary_bytes(data: bytes) -> None:
         (NOW + YEAR, 0, True),
         (NOW + YEAR, 1, False),
         (NOW + YEAR + 1, -1, True),
-        (NOW - YEAR - 300_000, -1, True),
-        (NOW - YEAR - 300_001, 1, True),
-        (NOW - YEAR - 300_001, 0, False),
+        (0, 0, True),
     ],
 )
-def test_certificate_expiry_uses_system_clock_and_start_uses_either_clock(now: int, lead: int, valid: bool) -> None:
+def test_certificate_expiry_uses_system_clock_and_a_stale_clock_accepts_newer_ones(
+    now: int, lead: int, valid: bool
+) -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.expiry_lead = lambda: lead
     with nullcontext() if valid else pytest.raises(RemoteProtocolError, match="expired_certificate"):

@@ -64,7 +64,6 @@ HEALTHY: Final[Series] = _CLOUD | {
     north("fleetfed_trust_expiry_timestamp_seconds", 'metadata="root"'): "31536000x200",
     north("fleetfed_trust_expiry_timestamp_seconds", 'metadata="timestamp"'): "86400x200",
     north("fleetfed_trust_stale"): "0x200",
-    cloud("fleetfed_revocations_expiry_timestamp_seconds"): "0x200",
 }
 
 FIRING: Final[dict[str, Series]] = {
@@ -106,5 +105,4 @@ FIRING: Final[dict[str, Series]] = {
     },
     "FleetfedTrustExpires": {north("fleetfed_trust_expiry_timestamp_seconds", 'metadata="targets"'): "86400x200"},
     "FleetfedTrustStale": {north("fleetfed_trust_stale"): "1x200"},
-    "FleetfedRevocationsExpire": {cloud("fleetfed_revocations_expiry_timestamp_seconds"): "86400x200"},
 }

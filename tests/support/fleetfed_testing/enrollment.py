@@ -35,7 +35,7 @@ NOW = unix_ms()
 
 
 class EnrollmentHarness:
-    """A key directory, its enrollment service, and the requests of devices."""
+    """A key directory, its enrollment service, and the requests of devices. Certificates last 30 days."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory
@@ -53,7 +53,7 @@ class EnrollmentHarness:
         identity = self.keyring.identity_directory("enroller")
         arguments = ["init", "--identity", identity, "--keys", directory / "keys", "--dir", self.directory]
         assert run_command([*map(str, arguments), "--json"]) == 0
-        self.settings: EnrollConfig = dataclasses.replace(load(self.directory), host="127.0.0.1", port=0)
+        self.settings: EnrollConfig = dataclasses.replace(load(self.directory), host="127.0.0.1", port=0, days=30)
         self.enroller = Enroller(self.settings)
 
     @property

@@ -17,11 +17,11 @@ import pytest
 PACKAGES: Final = {
     "chromium": "chromium",
     "clang": "clang",
-    "crontab": "cron",
     "docker": "docker.io",
     "docker-compose": "docker-compose",
     "epmd": "rabbitmq-server",
     "erl": "rabbitmq-server",
+    "faketime": "faketime",
     "gcc": "gcc",
     "git": "git",
     "initdb": "postgresql",

@@ -48,7 +48,7 @@ argument_specs:
         default: ""
         description: >-
           The schedule for publishing revocations as trust metadata, in systemd's OnCalendar format, such as C(daily).
-          Leave empty to disable it. The metadata is valid for seven days. Once published, it must be renewed or rounds stop.
+          Leave empty to disable it. The metadata is valid for 425 days. Once published, it must be renewed or rounds stop.
       enroller_metrics:
         type: str
         default: ""

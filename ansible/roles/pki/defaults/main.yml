@@ -9,10 +9,7 @@ pki_targets_keys: 2/3
 pki_policy: "{{ fleetfed_policy | default({}) }}"
 pki_model: "{{ hostvars[groups['coordinators'][0]].coordinator_model | default('') }}"
 pki_allow_shared_host: false
-pki_days: 730
-pki_crl_days: 90
-pki_schedule: 17 6 * * 1
-pki_schedule_arguments: []
+pki_days: 36500
 pki_broker_host: "{{ fleetfed_broker_host }}"
 pki_broker_port: "{{ fleetfed_broker_port | default(8883) }}"
 pki_broker: {}

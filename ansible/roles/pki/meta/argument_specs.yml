@@ -49,21 +49,8 @@ argument_specs:
           host can then read individual updates.
       pki_days:
         type: int
-        default: 730
-        description: How long an identity is valid.
-      pki_crl_days:
-        type: int
-        default: 90
-        description: How long the brokers' revocation lists are valid. A broker with an expired list rejects all clients.
-      pki_schedule:
-        type: str
-        default: 17 6 * * 1
-        description: When the control node runs the C(rotate) playbook, as five cron fields. An empty string removes the job.
-      pki_schedule_arguments:
-        type: list
-        elements: str
-        default: []
-        description: More arguments for that run, such as C(--vault-password-file=PATH) or C(--private-key=PATH).
+        default: 36500
+        description: How many days a new identity of a gateway or broker is valid. The C(rotate) playbook extends it.
       pki_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"

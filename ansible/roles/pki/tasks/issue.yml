@@ -22,7 +22,7 @@
   ansible.builtin.command:
     argv: >-
       {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'issue', item.id, '--role', item.role,
-          '--days', pki_days | string, '--dir', pki_directory ~ '/keys', '--json'] + item.arguments }}
+          '--dir', pki_directory ~ '/keys', '--json'] + item.arguments }}
   loop: "{{ pki_wanted }}"
   loop_control:
     label: "{{ item.id }}"

@@ -24,8 +24,11 @@
   register: pki_published
   failed_when: false
 
+# The command also sends the dates of limited certificates, which are not in the bundle.
 - name: Publish it
-  when: (pki_published.content | default('') | b64decode | trim) != pki_bundle.stat.checksum | default('')
+  when: >-
+    pki_days | int < 36500
+    or (pki_published.content | default('') | b64decode | trim) != pki_bundle.stat.checksum | default('')
   block:
     - name: Send it to the coordinator
       ansible.builtin.command:

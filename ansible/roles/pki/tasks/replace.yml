@@ -14,6 +14,12 @@
     fail_msg: "{{ pki_base }} is not an original id in this inventory. Replace the coordinator's identity by hand (docs/how-to/members.md)"
     quiet: true
 
+- name: Check that no devices depend on it
+  ansible.builtin.assert:
+    that: pki_old.role != 'enroller'
+    fail_msg: "Revoking {{ pki_base }} would lock out its devices. Replace the enrollment service by hand (docs/how-to/enrollment.md)"
+    quiet: true
+
 - name: Revoke the old one
   ansible.builtin.command:
     argv:
@@ -36,7 +42,7 @@
     argv: >-
       {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'issue',
           pki_base ~ '-r' ~ ((pki_current | regex_search('-r([0-9]+)$', '\1') | default(['0'], true) | first | int) + 1),
-          '--role', pki_old.role, '--days', pki_days | string, '--dir', pki_directory ~ '/keys', '--json']
+          '--role', pki_old.role, '--dir', pki_directory ~ '/keys', '--json']
          + pki_wanted[0].arguments }}
   changed_when: true
   register: pki_successor

@@ -1,15 +1,15 @@
 ---
-- name: Regenerate the brokers' revocation lists
+- name: Extend limited certificates that expire soon
   ansible.builtin.command:
     argv:
       - "{{ pki_software }}/current/bin/fleetfed"
       - keys
-      - crl
-      - --days
-      - "{{ pki_crl_days }}"
+      - extend
       - --dir
       - "{{ pki_directory }}/keys"
-  changed_when: true
+      - --json
+  register: pki_extended
+  changed_when: "'serial' in pki_extended.stdout"
 
 - name: Replace identities
   ansible.builtin.include_tasks: replace.yml
@@ -38,14 +38,13 @@
       - "{{ pki_software }}/current/bin/fleetfed"
       - keys
       - renew
-      - "{{ item }}"
       - --dir
       - "{{ pki_directory }}/keys"
       - --json
-  loop: >-
-    {{ (pki_status.stdout | from_json).roles | selectattr('warning') | map(attribute='role')
-       | intersect(['root', 'targets']) }}
-  register: pki_renewals
+  when: >-
+    (pki_status.stdout | from_json).roles | selectattr('role', 'in', ['root', 'targets'])
+    | selectattr('warning', 'search', 'keys renew') | list | length > 0
+  register: pki_renewal
   failed_when: false
   changed_when: true
 

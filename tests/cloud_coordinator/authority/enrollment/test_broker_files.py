@@ -183,7 +183,7 @@ def test_id_both_enrolled_and_issued_raises_config_error(enrollment: EnrollmentH
         write(enrollment, listed=False)
 
 
-def test_reload_runs_and_aging_crl_or_failed_reload_is_logged(
+def test_reload_runs_and_failed_reload_is_logged(
     enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     mark = enrollment.path / "reloaded"
@@ -191,9 +191,7 @@ def test_reload_runs_and_aging_crl_or_failed_reload_is_logged(
     write_broker_files(enrollment.enroller, settings, now=NOW)
     assert mark.exists()
     assert not caplog.records
-    later = NOW + 80 * 86_400_000
     failing = dataclasses.replace(settings, reload=("false",))
-    write_broker_files(enrollment.enroller, failing, now=later)
-    assert "brokers will reject all clients" in caplog.text
+    write_broker_files(enrollment.enroller, failing, now=NOW)
     assert "may still be using the old files" in caplog.text
     assert os.path.exists(settings.out / "current" / "acl")

@@ -27,7 +27,7 @@ def test_missing_config_error_suggests_the_init_command(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "setting"),
     [
-        ("days = 367", "days"),
+        ("days = 36501", "days"),
         ("[limits]\nper_address = 0", "per_address"),
         ('[broker]\nout = "files"\ntopic_prefix = "lab/#"', "topic_prefix"),
     ],

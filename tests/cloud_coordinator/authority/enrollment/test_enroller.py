@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, sealed
 
+from fleetfed.cloud_coordinator.authority.enrollment.authority import import_authority
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -337,12 +338,14 @@ def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) 
     assert enrollment.rejection(sealed(SigningKey.generate(), b"", purpose=Purpose.RENEW)) is RejectReason.NOT_ENROLLED
 
 
-def test_renewal_after_the_grace_period_is_rejected(enrollment: EnrollmentHarness) -> None:
-    enrollment.enroll("d1", url="https://localhost")
-    last = NOW + 90 * DAY
-    request = enroll.renewal_request(enrollment.path / "d1", now=last)
-    assert enrollment.rejection(request, now=last + 1) is RejectReason.NOT_ENROLLED
-    enrollment.enroller.answer(request, now=last)
+def test_long_expired_certificate_is_renewed_unless_revoked(enrollment: EnrollmentHarness) -> None:
+    first, revoked = (enrollment.enroll(name, url="https://localhost").certificate for name in ("d1", "d2"))
+    later = NOW + 5000 * DAY
+    enrollment.enroller.revoke([revoked.id], now=later)
+    assert enrollment.renew("d1", now=later).certificate.id == first.id
+    assert enrollment.logged()[-1].what == "device.renew"
+    request = enroll.renewal_request(enrollment.path / "d2", now=later)
+    assert enrollment.rejection(request, now=later) is RejectReason.REVOKED
 
 
 @pytest.mark.parametrize(
@@ -440,3 +443,10 @@ def test_generated_tokens_are_unique(enrollment: EnrollmentHarness) -> None:
     seen = {enrollment.token() for _ in range(20)}
     assert len(seen) == 20
     assert os.urandom(16) not in {secret(each) for each in seen}
+
+
+def test_device_that_the_authority_revoked_cannot_renew(enrollment: EnrollmentHarness) -> None:
+    enrollment.keyring.revoke([str(enrollment.enroll("d1").certificate.serial)], now=NOW)
+    import_authority(enrollment.keyring, enrollment.settings.authority)
+    request = enroll.renewal_request(enrollment.path / "d1", now=NOW)
+    assert enrollment.rejection(request, now=NOW + 20 * DAY) is RejectReason.REVOKED

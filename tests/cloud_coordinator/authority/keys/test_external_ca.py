@@ -23,8 +23,10 @@ from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 CONNECT, ACCEPTED = b"\x10\x0f\x00\x04MQTT\x04\x02\x00\x3c\x00\x03d-1", b"\x20\x02\x00\x00"
 
 
-def company(path: Path, name: str) -> TlsAuthority:
-    return TlsAuthority.create(path / f"{name}.pem", path / f"{name}.key", "acme", "it", now=unix_ms(), devices=False)
+def company(path: Path, name: str, age: int = 0) -> TlsAuthority:
+    return TlsAuthority.create(
+        path / f"{name}.pem", path / f"{name}.key", "acme", "it", now=unix_ms() - age, days=7, devices=False
+    )
 
 
 def add_ca(path: Path, crl: bytes) -> int:
@@ -65,25 +67,23 @@ async def test_broker_accepts_external_ca_certificate_until_revoked(tmp_path: Pa
     acl = tmp_path / "acl"
     acl.write_text("user d-1\ntopic read a\n")
     assert not await accepted()
-    assert add_ca(tmp_path, acme.revocation_list([], now=now, days=7)) == 0
+    assert add_ca(tmp_path, acme.revocation_list([], now=now)) == 0
+    assert [(each.name, round((each.at - now) / DAY)) for each in keyring.expiries()] == [("acme", 7)]
     keyring.write_crl(now=now)
     assert await accepted()
     assert not await accepted(BrokerPort.CLOUD)
-    assert (
-        add_ca(tmp_path, acme.revocation_list([RevokedCertificate(certificate.serial_number, now)], now=now, days=7))
-        == 0
-    )
+    assert add_ca(tmp_path, acme.revocation_list([RevokedCertificate(certificate.serial_number, now)], now=now)) == 0
     assert not await accepted()
 
 
 def test_invalid_external_crl_is_rejected_without_changes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    now, acme = unix_ms(), company(tmp_path, "acme")
+    now, acme = unix_ms() - 8 * DAY, company(tmp_path, "acme", age=8 * DAY)
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
     before = keyring.crl_file().read_bytes()
     for crl, message in (
         (b"text", "is not a revocation list"),
-        (company(tmp_path, "twin").revocation_list([], now=now, days=7), "was not signed by"),
-        (acme.revocation_list([], now=now - 8 * DAY, days=7), "is valid only until"),
+        (company(tmp_path, "twin").revocation_list([], now=now), "was not signed by"),
+        (acme.revocation_list([], now=now), "is valid only until"),
     ):
         assert add_ca(tmp_path, crl) == 2
         assert message in " ".join(capsys.readouterr().err.split())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 import ssl
 import stat
@@ -12,20 +13,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.key_directory import device
+from cryptography import x509
+from fleetfed_testing.key_directory import NOW, device
 
 from fleetfed.broker.embedded.tls import server_context
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.mqtt.tls import TlsFiles as BrokerTls
-from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.certificates import SERIALS, Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import short_list
 
@@ -258,3 +261,43 @@ def test_a_member_whose_issue_was_interrupted_can_be_revoked(keyring: Keyring) -
         keyring.issue([device("d-1"), device("d-2")], now=unix_ms(), progress=interrupt)
     keyring.revoke(["d-1", "d-2"], now=unix_ms())
     assert listed(keyring).serials == (1, 2)
+
+
+def test_extension_keeps_keys_and_hosts_without_the_identity_directory_and_is_audited(tmp_path: Path) -> None:
+    keyring, later = Keyring.create(tmp_path, "demo", now=NOW), NOW + 500 * DAY
+    keyring.issue([NewMember(id="e", role=MemberRole.ENROLLER, hosts=("a.example", "::1"), days=90)], now=NOW)
+    directory = keyring.identity_directory("e")
+
+    def certified(now: int) -> tuple[object, ...]:
+        own = Verifier("demo", keyring.authority_key).certificate((directory / "certificate.bin").read_bytes(), now=now)
+        tls = x509.load_pem_x509_certificate((directory / "tls" / "cert.pem").read_bytes())
+        assert own.not_after // 1000 == tls.not_valid_after_utc.timestamp() == (now + 90 * DAY) // 1000
+        return own.serial, own.public_key, tls.subject, tls.public_key(), list(tls.extensions)
+
+    before = certified(NOW)
+    shutil.rmtree(directory)
+    keyring.extend(["e"], now=later)
+    assert certified(later) == before
+    report = read_log(tmp_path / LOG, key=keyring.authority_key)
+    assert (report.problem, report.entries[-1].what, report.entries[-1].about["id"]) == ("", "keys.extend", "e")
+
+
+def test_extension_neither_shortens_a_certificate_nor_restores_a_revoked_member(tmp_path: Path) -> None:
+    keyring = Keyring.create(tmp_path, "demo", now=NOW)
+    keyring.issue([NewMember(id=name, role=MemberRole.VIEWER, days=90) for name in "ab"], now=NOW)
+    keyring.revoke(["b"], now=NOW)
+    before = keyring.members
+    with pytest.raises(ConfigError, match="already valid until"):
+        keyring.extend(["a"], now=NOW, days=89)
+    with pytest.raises(ConfigError, match="b is revoked"):
+        keyring.extend(["a", "b"], now=NOW + 100 * DAY)
+    assert keyring.members == before
+
+
+def test_authority_revokes_an_enrolled_device_by_its_serial_number(tmp_path: Path) -> None:
+    keyring = Keyring.create(tmp_path, "demo", now=NOW)
+    keyring.issue([NewMember(id="e", role=MemberRole.ENROLLER, hosts=("e",))], now=NOW)
+    with pytest.raises(ConfigError, match="not a known member"):
+        keyring.revoke([str(2 * SERIALS + 7)], now=NOW)
+    keyring.revoke([str(SERIALS + 7)], now=NOW)
+    assert decode_message(Revocations, keyring.revocations() or b"")[0].serials == (SERIALS + 7,)

@@ -70,7 +70,7 @@ def test_renewal_with_expired_targets_fails_as_stale(keyring: Keyring, tmp_path:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
-        coordinator.renew(now=NOW + 91 * DAY)
+        coordinator.renew(now=NOW + 426 * DAY)
     assert error.value.reason is RejectReason.STALE_TRUST
     assert coordinator.store.status(NOW + 80 * DAY)["warnings"] != []
 

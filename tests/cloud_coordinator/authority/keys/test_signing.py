@@ -34,7 +34,7 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
     signing.export(mine, request)
     assert "minimum_cohort = 20" in signing.policy_in(request)
     assert signing.sign_file(request, [SigningKey.load(vault["targets-1"])]) == [
-        "targets 2, which expires on 2027-04-15"
+        "targets 2, which expires on 2028-03-15"
     ]
     (missing,) = signing.take_back(owners(keyring), request)
     assert missing.needs == 1

@@ -49,13 +49,11 @@ def test_a_reopened_authority_signs_certificates_and_lists_as_the_same_issuer(tm
     authority = TlsAuthority.open(tmp_path / "ca.crt", tmp_path / "ca.key")
     issued = authority.issue("d-07", "device", new_key().public_key(), now=NOW, days=1)
     issued.verify_directly_issued_by(own)
-    crl = x509.load_pem_x509_crl(
-        authority.revocation_list([RevokedCertificate(issued.serial_number, NOW)], now=NOW, days=7)
-    )
+    crl = x509.load_pem_x509_crl(authority.revocation_list([RevokedCertificate(issued.serial_number, NOW)], now=NOW))
     key: Any = own.public_key()
     assert crl.is_signature_valid(key)
     assert [each.serial_number for each in crl] == [issued.serial_number]
-    assert crl.next_update_utc == datetime.fromtimestamp((NOW + 7 * DAY) / 1000, UTC)
+    assert crl.next_update_utc == datetime.fromtimestamp((NOW + 36_500 * DAY) / 1000, UTC)
 
 
 def test_the_key_of_another_authority_is_rejected(tmp_path: Path) -> None:

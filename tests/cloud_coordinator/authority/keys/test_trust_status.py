@@ -8,14 +8,12 @@ import pytest
 from fleetfed_testing.key_directory import NOW, move_away, online, owners
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
-from fleetfed.cloud_coordinator.authority.keys.owners import ROOT_DAYS, TARGETS_DAYS
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_status import list_status
 from fleetfed.cloud_coordinator.coordinator.control.report import trust_status
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.control.replies import TrustStatus
-from fleetfed.shared.trust.store import WARN_BEFORE
 
 
 def warnings_of(keyring: Keyring, live: TrustStatus | None = None, *, now: int = NOW) -> dict[str, str]:
@@ -29,11 +27,11 @@ def published(keyring: Keyring, tmp_path: Path) -> TrustStatus:
     return trust_status(coordinator.store.status(NOW))
 
 
-@pytest.mark.parametrize(("role", "days"), [("root", ROOT_DAYS), ("targets", TARGETS_DAYS)])
-def test_renewal_warning_starts_exactly_at_the_warning_threshold(keyring: Keyring, role: str, days: int) -> None:
-    due = NOW + days * DAY - WARN_BEFORE[role]
+@pytest.mark.parametrize("role", ["root", "targets"])
+def test_renewal_warning_starts_after_a_year(keyring: Keyring, role: str) -> None:
+    due = NOW + 365 * DAY
     assert role not in warnings_of(keyring, now=due - 1)
-    assert warnings_of(keyring, now=due)[role] == f"fleetfed keys renew {role}"
+    assert warnings_of(keyring, now=due)[role] == "fleetfed keys renew"
 
 
 def test_expired_timestamp_warns_to_check_the_coordinator(keyring: Keyring, tmp_path: Path) -> None:
@@ -46,7 +44,7 @@ def test_unpublished_targets_warning_suggests_keys_publish(keyring: Keyring, tmp
     live, mine = published(keyring, tmp_path), owners(keyring)
     mine.stage_targets(now=NOW, days=1)
     mine.sign()
-    assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew targets; fleetfed keys publish"}
+    assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew; fleetfed keys publish"}
 
 
 def test_coordinator_without_metadata_warns_for_root_and_targets(keyring: Keyring) -> None:
@@ -63,7 +61,12 @@ def test_unlisted_coordinator_warning_names_the_missing_signatures(keyring: Keyr
     assert found["coordinator"].startswith("not listed in targets")
 
 
-def test_coordinator_certificate_warns_60_days_before_expiry(keyring: Keyring) -> None:
-    (certificate,) = keyring.online(MemberRole.COORDINATOR)
-    assert "coordinator" not in warnings_of(keyring, now=certificate.not_after - 61 * DAY)
-    assert "issue a new identity" in warnings_of(keyring, now=certificate.not_after - 59 * DAY)["coordinator"]
+@pytest.mark.parametrize("role", MemberRole)
+def test_limited_certificate_of_any_role_warns_60_days_ahead_until_extended(keyring: Keyring, role: MemberRole) -> None:
+    site = "east" if role in (MemberRole.DEVICE, MemberRole.GATEWAY) else "_"
+    member = NewMember(id="short", role=role, site=site, days=100, hosts=("host",) if role.is_server else ())
+    update_trust(keyring, keyring.issue([member], now=NOW), now=NOW)
+    assert warnings_of(keyring, now=NOW + 39 * DAY) == {}
+    assert warnings_of(keyring, now=NOW + 40 * DAY) == {role: "fleetfed keys extend short"}
+    keyring.extend(["short"], now=NOW + 200 * DAY)
+    assert warnings_of(keyring, now=NOW + 239 * DAY) == {}

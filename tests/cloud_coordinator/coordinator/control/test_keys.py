@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cli.round import status_line
 from fleetfed.shared.control.states import State
-from fleetfed.shared.trust.certificates import SERIALS, Role
+from fleetfed.shared.trust.certificates import SERIALS, Role, issue
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, Revocations, Status
@@ -65,7 +67,7 @@ async def test_full_fleet_rounds_continue_after_revocation_and_restart(world: Wo
     assert (status["waiting_for"], status["awaited"]) == ("", "north, at most 14 min 59 s more")
 
 
-async def test_enroller_can_revoke_only_its_own_devices(world: World) -> None:
+async def test_enroller_can_revoke_only_its_own_and_its_predecessors_devices(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
     service = world.fleet.signer("enroller", Role.ENROLLER, "_")
     own = service.certificate.serial * SERIALS + 1
@@ -86,3 +88,12 @@ async def test_enroller_can_revoke_only_its_own_devices(world: World) -> None:
     assert await put(service, 2, 77, own) == ""
     assert await put(service, 2, 77, own) == ""
     assert world.coordinator.context.verifier.revocations.serials == (77, own)
+    assert await put(service, 3, 77, own - SERIALS, own) == ""
+
+
+async def test_coordinator_signs_its_manifest_again_with_an_extended_certificate(world: World) -> None:
+    own = replace(world.identity.certificate, not_after=world.identity.certificate.not_after + 1)
+    world.identity = replace(world.identity, certificate=own, encoded_certificate=issue(own, world.fleet.authority))
+    world._signer = world.identity.signer(sequence=lambda: 1000, randomness=world.fleet.randomness)
+    await world.restart()
+    assert world.identity.encoded_certificate in (world.store.document("manifest") or b"")
