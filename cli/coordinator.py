@@ -40,11 +40,9 @@ file = {model}               # the .card file must be in the same directory
 rounds = 20                    # number of new versions; 0 for no limit
 # target = 0.95                # stop at this accuracy
 # interval = 0.0               # seconds between rounds
-start_when = {cohort:<17} # devices that must be ready before a round opens
 # quorum_fraction = 0.8        # fraction of the expected devices that closes a gateway's round
 # quorum_minimum = 1           # minimum number of devices for a new version
 deadline = 600.0               # seconds until gateways close a round
-expires = 900.0                # seconds until the coordinator closes it
 
 [rounds.selection]
 # fraction = 1.0               # fraction of the devices in each round

@@ -138,6 +138,7 @@ class DeviceListing:
                     **member.presence.status_fields(),
                     heard=self._heard.get(device, 0),
                     contested=member.contest.at,
+                    absence=member.absence,
                     round=last.round,
                     version=last.version,
                     outcome=last.outcome,

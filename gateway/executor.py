@@ -7,7 +7,7 @@ import functools
 import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, TypeVar, assert_never
 
 from fleetfed.gateway import events as ev
@@ -410,7 +410,10 @@ class InstructionExecutor:
             self._cosign = signed.encode()
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
         _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
-        if split_fraction(event.raw)[1] < 1:
+        if not plan.eligibility.fraction and not rnd.context.level:
+            text = "round %d: no device is invited, because fewer than the cohort of %d are available or selected"
+            _log.info(text, plan.round, plan.fewest_per_site)
+        elif split_fraction(event.raw)[1] < 1:
             text = "round %d: the selection is reduced to at most %d devices. Raise selection.cohort_cap to select more"
             _log.info(text, plan.round, plan.quorum.cohort_cap)
 
@@ -463,6 +466,7 @@ class InstructionExecutor:
             outliers=outliers,
             longest=longest,
             processor=processor,
+            waited=dict(islice(chain(rnd.waited().items(), *(each.waited.items() for each in below)), MAX_LISTED)),
         )
         message = self._sign(MessageKind.PROPOSE, proposal)
         made = ev.ProposalMade(plan=order.plan, message_id=message.id, header=message.header.hash, raw=message.encode())

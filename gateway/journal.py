@@ -31,7 +31,7 @@ from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, parse_header
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantined_by
-from fleetfed.shared.wire.selection import narrow, split_fraction
+from fleetfed.shared.wire.selection import inviting, narrow, split_fraction
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -297,8 +297,8 @@ class Journal:
         )
 
     def _record(self, facts: dict[str, bytes]) -> SavedRound:
-        signed, fraction = split_fraction(facts["plan"])
-        plan = narrow(decode_message(Plan, signed)[0], fraction)
+        signed, below, own = split_fraction(facts["plan"])
+        plan = inviting(narrow(decode_message(Plan, signed)[0], below), own)
         devices, gateways = json.loads(facts.get("awaited", b"[[], []]"))
         record = SavedRound(
             plan=plan,

@@ -501,7 +501,7 @@ class GatewayReceiver:
                 self._commit(payload)
 
     def _plan(self, payload: bytes) -> None:
-        signed, fraction = split_fraction(payload)
+        signed, fraction, _ = split_fraction(payload)
         if parse_header(signed).fields.kind is MessageKind.ROUND_END:
             end, header, _ = self._open(payload, RoundEnd, MessageKind.ROUND_END)
             self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=header.fields.sender))

@@ -2,12 +2,7 @@
 
 Rules (docs/reference/protocol.md, Gateway 2 to 7):
 
-- ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
-  and the quorum's fraction of the expected devices has answered, when it is full, at `close_time`, or once the tier
-  above accepts no more proposals. If the plan limits the time for training, a quorum waits until stragglers have had
-  that time. No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still
-  supply them. A site without a quorum closes with fewer answers once devices have had twice that time, unless they are
-  asleep or in a long transfer. `Participants` has the expected members.
+- ``open``: updates, declines and proposals from below are accepted. `closing` decides when it closes.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
 - ``committed``: waits for the reveals of the gateways below that have members in the commit.
 - ``revealed``: the reveal is sent again until its receipt. If this gateway, or one below, must reject the commit by the
@@ -20,13 +15,13 @@ after a crash they are read from the journal (`SavedRound`), never made again.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, assert_never
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.closing import EMPTY_SITE_WAIT, SiteProgress, answer_time, close_time, closes_at
 from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.modes.select import rules_of
 from fleetfed.gateway.participants import Participants
@@ -37,7 +32,7 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import MessageId, SignedHeader
-from fleetfed.shared.wire.messages import TRAINING_MARGIN, MemberState, Plan
+from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.selection import check_invited, is_invited
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension, model_hash
@@ -48,9 +43,8 @@ RETRY_CAP: Final = 60_000
 KEPT: Final = 24 * 3_600_000
 """Milliseconds after the plan's expiry after which a round without its commit, or without a sum from below, deletes
 bodies and keys. The coordinator has closed it long before, but may be unreachable."""
-EMPTY_SITE_WAIT: Final = 2_000
-"""Milliseconds for which a round stays open at a site without members, so that they can still connect. A site with
-devices of which the plan selects none does not wait."""
+_LATE_START: Final = 5_000
+"""Milliseconds from which a proposal reports that a device became ready after the round had opened."""
 NEVER: Final = 1 << 62
 """A time in unix milliseconds that never comes."""
 
@@ -78,12 +72,6 @@ class GatewayContext:
     journal_limit: int = 1 << 30
 
 
-def close_time(plan: Plan, level: int) -> int:
-    """Return the latest time at which a gateway of ``level`` closes: ``deadline`` at level 0, later above."""
-    step = (plan.expires - plan.deadline) / (plan.tiers + 1)
-    return min(plan.expires, plan.deadline + round(level * step))
-
-
 class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     """Decides what this gateway accepts, proposes and reveals in one round.
 
@@ -94,6 +82,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         devices: the site's devices that are ready or asleep now.
         gateways: the gateways below that are ready or asleep now.
         delayed: those of the devices that are asleep, or in a long transfer.
+        away: devices that are not ready but may return, as `Members.away` returns them.
         attendance: which members of each kind missed the last rounds; updated when this round closes.
         now: unix milliseconds.
         connected: whether there is a connection to the tier above.
@@ -119,6 +108,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         devices: Iterable[str],
         gateways: Iterable[str],
         delayed: Iterable[str] = (),
+        away: Mapping[str, bool] | None = None,
         attendance: Mapping[MemberKind, Attendance] | None = None,
         now: int,
         connected: bool = False,
@@ -132,8 +122,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.rejected: Counter[str] = Counter()
         self._rejected_devices: dict[str, str] = {}
         self._opened = now
-        self._delayed = set(delayed)
-        self._lost: set[str] = set()
         self._connected = connected
         self._closed_above = False
         self._reconnect_time = 0
@@ -153,7 +141,17 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         }
         self.expected = self._participants[MemberKind.DEVICE].expected
         self.expected_gateways = self._participants[MemberKind.GATEWAY].expected
+        self._devices = self._participants[MemberKind.DEVICE]
         self._empty_site = not present and not self._participants[MemberKind.GATEWAY]
+        self._delayed = self._devices.awaited.intersection(delayed)
+        away = away or {}
+        self._away = set(filter(self._selected, away.keys() - self.expected))
+        self._occasional = {name for name in self._away if away[name]}
+        self._devices.absent -= self._away
+        self._ready = set(present - away.keys())
+        self._ready_at: dict[str, int] = {}
+        self._started = now
+        self._shortfall = self._count_shortfall()
 
     def _decide(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
         match event:
@@ -195,6 +193,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 return self._take_receipt(event, now)
             case ev.RevocationsChanged(serials=serials):
                 self._revoked = serials
+                self._shortfall = self._count_shortfall()
                 return []
             case ev.UpstreamConnected():
                 self._connected = True
@@ -266,9 +265,20 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         )
         self._device_of[event.message_id] = event.member
         self._bytes += event.size
-        self._participants[MemberKind.DEVICE].record_answer(event.member, now)
+        self._record_answer(event.member, now)
         self._await_reconnects(now)
         return [ev.StoreUpdate(event), *self._close_if_due(now)]
+
+    def _record_answer(self, device: str, now: int) -> None:
+        self._devices.record_answer(device, now)
+        for devices in (self._delayed, self._away, self._occasional):
+            devices.discard(device)
+        if self._shortfall:
+            self._shortfall = self._count_shortfall()
+
+    def _count_shortfall(self) -> int:
+        valid = (each for each in self.record.accepted.values() if each.serial not in self._revoked)
+        return self.rules.shortfall([each.owner for each in valid])
 
     def _await_reconnects(self, now: int) -> None:
         """After an outage, extend the wait while updates keep arriving: a broker needs minutes to admit thousands."""
@@ -281,7 +291,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if not self._selected(event.member):
             return [self._reject_device(event, RejectReason.NOT_SELECTED)]
         self.record.declined[event.member] = event.reason
-        self._participants[MemberKind.DEVICE].record_answer(event.member, now)
+        self._record_answer(event.member, now)
         return [ev.StoreDecline(event), *self._close_if_due(now)]
 
     def _reject_device(
@@ -334,10 +344,30 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._participants[kind].join(name)
         elif event.state in (None, MemberState.DISCONNECTED, MemberState.RESTING, MemberState.NOT_READY):
             self._participants[kind].leave(name)
-        if event.state is MemberState.SLEEPING or event.transferring:
-            self._delayed.add(name)
-        (self._lost.add if event.state is MemberState.LOST else self._lost.discard)(name)
+        if kind is MemberKind.DEVICE and self.may_answer(name):
+            self._track_device(event, now)
         return self._close_if_due(now)
+
+    def _track_device(self, event: ev.MemberChanged, now: int) -> None:
+        """Record since when an invited device without an answer can train, or whether it may return."""
+        name, state, awaited = event.member, event.state, event.member in self._devices.awaited
+        if state is not MemberState.READY:
+            if state is MemberState.RESTING and name in self._ready:
+                self._away.add(name)
+            self._ready.discard(name)
+        elif name not in self._ready:
+            # Only the first start counts, so that a device that keeps restarting cannot hold up the round.
+            if awaited and name not in self._ready_at:
+                self._started = now
+            self._ready.add(name)
+            self._ready_at[name] = now
+        if awaited or state in (None, MemberState.DISCONNECTED, MemberState.NOT_READY):
+            self._away.discard(name)
+            self._occasional.discard(name)
+        if not awaited or state is MemberState.LOST:
+            self._delayed.discard(name)
+        elif state is MemberState.SLEEPING or event.transferring:
+            self._delayed.add(name)
 
     def _selected(self, device: str) -> bool:
         return is_invited(self.record.hash, device, self.record.plan.eligibility, self.record.quarantined)
@@ -347,9 +377,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _close_if_due(self, now: int) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN or now < self._close_at():
             return []
-        in_vain = now >= min(close_time(self.record.plan, self.context.level), self._end_of_training or NEVER)
-        for participants in self._participants.values():
-            participants.round_over(in_vain=in_vain)
+        record, allowed = self.record, answer_time(self.record.plan)
+        trained = max(self._started, self.context.awake) + allowed if allowed else NEVER
+        in_vain = now >= min(close_time(record.plan, self.context.level), trained)
+        self._devices.round_over(in_vain=in_vain, unhelpful=self.failed & record.declined.keys())
+        self._participants[MemberKind.GATEWAY].round_over(in_vain=in_vain)
         drop = self._withdraw(
             {name for name, update in self.record.accepted.items() if update.serial in self._revoked},
             RejectReason.REVOKED,
@@ -363,65 +395,25 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _close_at(self) -> int:
         """Return the time at which the open round closes if nothing more arrives, in unix milliseconds."""
-        plan = self.record.plan
-        latest = close_time(plan, self.context.level)
-        if self._closed_above or self.is_full:
-            return 0
-        if not self.expected_gateways <= self.record.children.keys():
-            return latest
-        if not self.expected:
-            earliest = self._opened + EMPTY_SITE_WAIT if self._empty_site else 0
-            return min(latest, max(earliest, self.context.settled))
-        if self.answered < max(1, self._part(plan.quorum.fraction)):
-            return min(latest, max(self.context.settled, self._wait_for_overdue()))
-        return min(latest, max(self.context.settled, self._wait_for_slow(), self._wait_for_cohort()))
-
-    def _part(self, fraction: float) -> int:
-        """Return a fraction of the expected devices, rounded up."""
-        # 1e-9: a fraction such as 0.7 of 10 must not become 8.
-        return math.ceil(fraction * len(self.expected) - 1e-9)
-
-    @property
-    def _end_of_training(self) -> int:
-        """The time by which every device has trained and sent its update, or 0 if the plan sets no training time."""
-        seconds = self.record.plan.seconds
-        return max(self._opened, self.context.awake) + round(1000 * TRAINING_MARGIN * seconds) if seconds else 0
-
-    def _wait_for_slow(self) -> int:
-        """Return until when a quorum waits for the other awaited devices; 0 if all have answered."""
-        if not self._participants[MemberKind.DEVICE].awaited:
-            return 0
-        return self._end_of_training or self._twice_the_time + max(0, self.context.awake - self._opened)
-
-    def _wait_for_overdue(self) -> int:
-        """Return until when a site without a quorum waits for devices that have exceeded their training time."""
-        enough = self.answered >= self.record.plan.quorum.overdue * len(self.expected)
-        if not (enough and self._end_of_training) or self._shortfall:
-            return NEVER
-        # A sleeping device's time starts when it wakes up, and a slow link can take arbitrarily long.
-        if (self._delayed - self._lost) & self._participants[MemberKind.DEVICE].awaited:
-            return NEVER
-        return 2 * self._end_of_training - self._opened
-
-    def _wait_for_cohort(self) -> int:
-        """Return until when a quorum waits for devices that can make up its shortfall; 0 if none is needed or can."""
-        devices = self._participants[MemberKind.DEVICE]
-        working = devices.awaited - self._lost
-        if not 0 < self._shortfall <= len(working) + len(devices.absent):
-            return 0
-        # Closing now would void the other updates, so a device that is still training gets all the remaining time.
-        return NEVER if working else self._twice_the_time
-
-    @property
-    def _shortfall(self) -> int:
-        """The number of further updates that this site needs for its sum, and for its share of the fleet's minimum."""
-        owners = [each.owner for each in self.record.accepted.values()]
-        return max(self.rules.shortfall(owners), self._part(self.record.plan.quorum.share) - len(owners))
-
-    @property
-    def _twice_the_time(self) -> int:
-        """The time at which the round has lasted twice as long as the last answer took."""
-        return 2 * self._participants[MemberKind.DEVICE].last_answer - self._opened
+        plan, context, devices = self.record.plan, self.context, self._devices
+        progress = SiteProgress(
+            opened=self._opened,
+            latest=close_time(plan, context.level),
+            earliest=max(context.settled, self._opened + EMPTY_SITE_WAIT if self._empty_site and not devices else 0),
+            started=max(self._started, context.awake),
+            last_answer=devices.last_answer,
+            over=self._closed_above or self.is_full,
+            gateways=len(self._participants[MemberKind.GATEWAY].awaited),
+            updates=len(self.record.accepted),
+            declines=self.answered - len(self.record.accepted),
+            shortfall=self._shortfall,
+            awaited=len(devices.awaited),
+            delayed=len(self._delayed),
+            away=len(self._away),
+            occasional=len(self._occasional),
+            absent=len(devices.absent),
+        )
+        return closes_at(plan, progress)
 
     def _withdraw(self, devices: set[str], reason: RejectReason) -> list[ev.Instruction]:
         """Withdraw accepted updates before the proposal."""
@@ -627,9 +619,28 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     @property
     def awaited(self) -> set[str]:
         """Members that the round stays open for."""
-        return set[str]().union(
-            *(each.awaited for each in self._participants.values() if self.state is RoundState.OPEN)
+        if self.state is not RoundState.OPEN:
+            return set()
+        away = self._away if self._shortfall else self._occasional
+        return away.union(*(each.awaited for each in self._participants.values()))
+
+    @property
+    def failed(self) -> set[str]:
+        """Invited devices without an update, if the sum lacks its cohort. Declines count only if others trained."""
+        if not self._shortfall:
+            return set()
+        return (self.expected | self._devices.absent).difference(self.record.accepted or self.record.declined)
+
+    def may_answer(self, device: str) -> bool:
+        """Return whether a device is invited, and has not answered."""
+        return device not in self.record.accepted and device not in self.record.declined and self._selected(device)
+
+    def waited(self) -> dict[str, int]:
+        """Return the seconds from the plan's opening until each late contributor could start to train."""
+        waits = (
+            (name, self._ready_at.get(name, self._opened) - self.record.plan.opened) for name in self.record.accepted
         )
+        return {name: wait // 1000 for name, wait in waits if wait >= _LATE_START}
 
     def note_rejection(self, device: str, reason: RejectReason) -> None:
         """Record why the last message of a device was rejected, if the round invites that device."""

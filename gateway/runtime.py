@@ -27,6 +27,7 @@ from fleetfed.gateway.journal import Journal, JournalContents
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
 from fleetfed.gateway.receiver import GatewayReceiver
 from fleetfed.gateway.relay import Relay
+from fleetfed.gateway.roster import RosterFile
 from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
@@ -152,6 +153,7 @@ class Gateway(Service):
             counted=stored.counted,
             results=stored.results,
         )
+        self._roster = RosterFile(state / "roster.bin", self.machine.members, now=self.clock())
         self.executor = InstructionExecutor(
             gateway=self.id,
             machine=self.machine,
@@ -319,6 +321,7 @@ class Gateway(Service):
             self._worker.run(),
             self._run_timer(),
             self._watch_clock(),
+            self._save_roster(),
             self.relay.run(),
             self._bulletin.run(),
             self._held.run(),
@@ -337,6 +340,7 @@ class Gateway(Service):
 
     async def say_goodbye(self) -> None:
         """Notify the site and the tier above that this gateway is stopping."""
+        self._roster.save(self.clock())
         self._bulletin.flush()
         gone = self._presence.say(self.last_state)
         if self._below is self._above:
@@ -487,11 +491,17 @@ class Gateway(Service):
 
     def _on_round_over(self, round: int) -> None:
         self.receiver.round_over()
+        self._roster.save(self.clock())
         self.record_activity()
         if self.machine.previous.aborted:
             self.counters.commits_rejected.add(self.machine.previous.aborted)
         _log.info("round %d is over", round)
         self.update_status()
+
+    async def _save_roster(self) -> None:
+        while True:
+            await asyncio.sleep(health.EVERY)
+            self._roster.save(self.clock())
 
     async def _watch_clock(self) -> None:
         """Track changes of this machine's clock, and of the time that the tier above reports."""

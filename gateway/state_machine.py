@@ -5,6 +5,7 @@ Rules (docs/reference/protocol.md, Gateway):
 - A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
   served there; until then it waits (``waiting``).
 - Where a plan selects more devices than one sum holds, it is published with a narrower selection.
+- In a secure round, the site invites a cohort or nobody. After a start, "nobody" waits until presence has settled.
 - A quarantined device is notified individually: before the plan is published, and when it becomes ready during the
   round.
 - A revoked device is notified individually: when the list arrives, and after each later presence.
@@ -23,10 +24,11 @@ from enum import StrEnum
 from typing import ClassVar, Final, assert_never
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.closing import close_time
 from fleetfed.gateway.device_list import DeviceListing
 from fleetfed.gateway.members import Members
 from fleetfed.gateway.results import SiteResults
-from fleetfed.gateway.round_state import GatewayContext, RoundMachine, close_time
+from fleetfed.gateway.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -35,9 +37,16 @@ from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, SignedHeader
-from fleetfed.shared.wire.messages import DeviceCount, MemberState, Presence, Training
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, Plan, Presence, Training
 from fleetfed.shared.wire.results import Results
-from fleetfed.shared.wire.selection import fraction_with_room, narrow, with_fraction
+from fleetfed.shared.wire.selection import (
+    fraction_with_room,
+    inviting,
+    narrow,
+    site_fraction,
+    split_fraction,
+    with_fraction,
+)
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -119,6 +128,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.round: RoundMachine | None = None
         self.served: ev.ModelServed | None = None
         self._pending: ev.UpstreamPlanArrived | None = None
+        self._undecided = False
         self._early_commit: ev.CommitArrived | None = None
         self._published = b""
         self._published_results = Results()
@@ -184,6 +194,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         # Without a connection a device count cannot be sent, and would stay due forever.
         reports = [self._device_count_due, self.listing.next_deadline()] if self._connected else []
         times = [self.round.next_deadline() if self.round else None, *reports]
+        if self._pending is not None and self._undecided:
+            times.append(min(self.context.settled, self._pending.plan.expires))
         return min((time for time in times if time is not None), default=None)
 
     def workload(self, now: int) -> Workload:
@@ -253,7 +265,12 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 self._device_count_due = None
                 return self._to_round(event, now)
             case TimerFired():
-                return [*self._to_round(event, now), *self._send_device_count(now), *self._send_devices(now)]
+                return [
+                    *self._to_round(event, now),
+                    *self._open_if_served(now),
+                    *self._send_device_count(now),
+                    *self._send_devices(now),
+                ]
             case _:
                 assert_never(event)
 
@@ -269,12 +286,14 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         instructions = self.round.handle(event, now)
         if (self.round.answered, self.round.state) != before:
             self._schedule_device_count(now)
-        closed = self.round.state is not RoundState.OPEN
-        # Gateways below, if there are any, learn that the round accepts no more proposals. So do the devices that
-        # a full round has no room for, so that they stop training.
-        crowded = self.round.is_full and len(self.round.expected) > self.round.answered
-        if closed and (self.members.level or crowded) and self.results.close(self.round.record.hash):
-            instructions += self._publish_results()
+        if self.round.state is not RoundState.OPEN:
+            # Gateways below learn that the round accepts no more proposals. So do devices that could still train.
+            devices = [name for name, _ in self.members.devices()] if before[1] is RoundState.OPEN else []
+            devices += [event.member] if isinstance(event, ev.MemberChanged) and event.state else []
+            if (self.members.level or any(map(self.round.may_answer, devices))) and self.results.close(
+                self.round.record.hash
+            ):
+                instructions += self._publish_results()
         return instructions
 
     def _answer_without_round(self, event: ev.RoundEvent) -> list[ev.Instruction]:
@@ -319,12 +338,17 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
-        pending, served = self._pending, self.served
+        pending, served, self._undecided = self._pending, self.served, False
         version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
         if pending is None or version < pending.plan.model_version:
             return []
-        pending, self._pending = self._with_room(pending), None
+        self._reset_attendance(pending.plan)
+        pending = self._select(pending, now)
         plan = pending.plan
+        if not plan.eligibility.fraction and now < min(self.context.settled, plan.expires):
+            self._undecided = True
+            return []
+        self._pending = None
         try:
             if now >= plan.expires:
                 raise RemoteProtocolError(RejectReason.EXPIRED, "the plan expired before its model arrived")
@@ -365,26 +389,38 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             if name in record.quarantined and self.members.state(MemberKind.DEVICE, name) is MemberState.READY
         ]
 
-    def _with_room(self, event: ev.UpstreamPlanArrived) -> ev.UpstreamPlanArrived:
-        """Return the plan, narrowed if it selects more devices below this gateway than one sum holds."""
-        devices, others = self.members.candidates(event.plan.eligibility.labels)
+    def _select(self, event: ev.UpstreamPlanArrived, now: int) -> ev.UpstreamPlanArrived:
+        """Return the plan for this site. It selects no more devices than one sum holds, and no fewer than it needs."""
+        devices, below = self.members.candidates(event.plan.eligibility.labels)
         devices = [name for name in devices if name not in event.quarantined]
-        fraction = fraction_with_room(event.plan, event.hash, devices=devices, others=others)
-        if fraction >= event.plan.eligibility.fraction:
-            return event
-        return replace(event, plan=narrow(event.plan, fraction), raw=with_fraction(event.raw, fraction))
+        room = fraction_with_room(event.plan, event.hash, devices=devices, others=below)
+        plan = narrow(event.plan, room)
+        ready: dict[str, str] = {}
+        others: dict[str, str] = {}
+        for name, each in self.members.available(plan, now).items():
+            if name not in event.quarantined:
+                (ready if each.state is MemberState.READY else others)[name] = (
+                    name if each.owner is None else each.owner
+                )
+        # A site that fills the sum by itself has its cohort.
+        crowded = plan is not event.plan and not below
+        own = room if crowded else site_fraction(plan, event.hash, self.site, ready=ready, others=others)
+        signed, above, _ = split_fraction(event.raw)
+        subtree = above if plan is event.plan else room
+        raw = signed if (subtree, own) == (1, room) else with_fraction(signed, subtree, own)
+        return replace(event, plan=inviting(plan, own), raw=raw)
 
-    def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+    def _reset_attendance(self, plan: Plan) -> None:
         # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,
         # and the training time, which changes from round to round, makes nobody too slow: both are left out.
-        training = (
-            replace(record.plan.train.training, live_statistics=True, seconds=0.0) if record.plan.trains else None
-        )
-        task = (training, record.plan.deadline - record.plan.opened)
+        training = replace(plan.train.training, live_statistics=True, seconds=0.0) if plan.trains else None
+        task = (training, plan.deadline - plan.opened)
         if task != self._task:
             self._task = task
             for attendance in self.members.attendance.values():
                 attendance.await_everyone()
+
+    def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
         self.round = RoundMachine(
             record,
             ring,
@@ -392,6 +428,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             devices=self.members.invited(MemberKind.DEVICE),
             gateways=self.members.invited(MemberKind.GATEWAY),
             delayed=self.members.delayed(),
+            away=self.members.away(record.plan, now),
             attendance=self.members.attendance,
             now=now,
             connected=self._connected,
@@ -407,6 +444,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if rnd is None:
             return []
         record = rnd.record
+        self.members.record_round({name: each.owner for name, each in record.accepted.items()}, rnd.failed)
         self.results.add_round(record)
         self.listing.take_outcomes(record.plan, rnd.outcomes(), now)
         self.previous = PreviousRound(

@@ -538,9 +538,9 @@ class DeviceRuntime:
             self._announcer.report_reading(unusable, is_full=is_full, is_late=is_late)
 
     def _announce_rest(self) -> None:
-        """Announce that the device rests, or is ready again. A busy device first sends its update."""
-        if self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
-            condition = str(self._readiness.current.missing or "")
+        """Announce that the device rests, or is ready again. A busy device sends its update before it rests."""
+        condition = str(self._readiness.current.missing or "")
+        if not condition or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
             self._announcer.report_rest(condition, paused=bool(self._readiness.paused))
 
     def _check_clock(self) -> None:

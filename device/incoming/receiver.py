@@ -30,7 +30,7 @@ from fleetfed.shared.wire.messages import NO_MESSAGE, Manifest, MemberState, Pla
 from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.revocations import parse_revoked_header
-from fleetfed.shared.wire.selection import narrow, split_fraction
+from fleetfed.shared.wire.selection import inviting, site_limit, split_fraction
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
 Message = Event | ManifestArrived | ChunkArrived
@@ -222,7 +222,7 @@ class DeviceReceiver:
             self._on_revoked(payload)
 
     def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
-        payload, fraction = split_fraction(payload)
+        payload, _, fraction = split_fraction(payload)
         header = parse_header(payload)
         if header.fields.kind is MessageKind.ROUND_END:
             end, _, _ = self._verifier.open(payload, RoundEnd, kind=MessageKind.ROUND_END, now=now)
@@ -232,7 +232,9 @@ class DeviceReceiver:
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, f"the plan for round {plan.round} must satisfy `opened <= deadline <= expires`"
             )
-        signed = SignedPlan(narrow(plan, fraction), header.hash, header.fields.sender)
+        if fraction is not None:
+            plan = inviting(plan, min(fraction, site_limit(plan, header.hash, self.certificate.site)))
+        signed = SignedPlan(plan, header.hash, header.fields.sender)
         return PlanArrived(signed, self.check_plan(signed, now))
 
     def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:

@@ -1,8 +1,8 @@
 """Check the conditions for training: power, load, temperature, hours, network, new examples and a custom command.
 
 All conditions of the ``[ready]`` table must hold. They are checked every 30 seconds, in a thread, because a command may
-be slow. A change counts when two checks in a row agree. While a condition does not hold, the device rests: no round
-waits for it. If it is training, it sends its partial work.
+be slow. A change counts when two checks in a row agree. While a condition does not hold, the device rests.
+If it is training, it sends its partial work.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.modes.select import with_masks
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.limits import update_limits
@@ -32,11 +33,13 @@ from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import ConfigError, RejectReason
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
-from fleetfed.shared.wire.selection import is_selected
+from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
+_DRAWS = 100
 _MOST_WARNINGS = 3
 
 Pace = Callable[[str, int], float | None]
@@ -69,7 +72,7 @@ class SimulatedRounds:
         began, config = time.perf_counter(), self.config
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
-        results = self._train(signed, chosen, by_site=gateways_add_noise(ring))
+        results = self._train(signed, chosen, by_site=gateways_add_noise(ring) or config.aggregation.minimum_cohort > 1)
         self._warn(results)
         reports = {name: words for each in results for name, words in each.reports.items()}
         site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
@@ -81,6 +84,11 @@ class SimulatedRounds:
             for site in results:
                 robust.add_up(site, signed.plan.robust if self._checks_norms else Robust.NONE, ring)
         missing.update(reason for each in results for reason in each.declined.values())
+        sizes = Counter(site_of[name] for each in results for name in each.seconds)
+        short = {site for site, size in sizes.items() if size < config.aggregation.minimum_cohort}
+        if only is None and short and len(sizes) > 1:
+            missing[str(RejectReason.BELOW_MINIMUM)] += sum(sizes[site] for site in short)
+            results = [each for each in results if not any(site_of[name] in short for name in each.seconds)]
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
         longest = config.deadline if missing[RejectReason.LATE] else max(seconds.values(), default=0.0)
@@ -125,12 +133,30 @@ class SimulatedRounds:
                 self._warned.add(device)
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
+    def _invite(self, signed: SignedPlan) -> set[str]:
+        """Return the devices that their sites invite. Like the coordinator, draw again if there are none."""
+        plan, drawn = with_masks(signed.plan, self.config, seal_key=b""), signed.hash
+        sites: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        for device in self.devices:
+            if plan.eligibility.labels.items() <= device.labels.items():
+                sites[device.labels.get(SITE, "")][device.id] = device.id
+        for _ in range(_DRAWS):
+            fractions = {site: site_fraction(plan, drawn, site, ready=own, others={}) for site, own in sites.items()}
+            # At a site without matching labels, the devices' declines explain the empty round.
+            fraction_of = defaultdict(lambda: plan.eligibility.fraction, fractions)
+            if found := {
+                each.id for each in self.devices if is_selected(drawn, each.id, fraction_of[each.labels.get(SITE, "")])
+            }:
+                return found
+            drawn = digest(drawn)
+        return set()
+
     def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
         """Return the devices that train, and how many selected ones do not, by reason."""
         plan, chosen, missing = signed.plan, list[SimulatedDevice](), Counter[str]()
-        fraction = plan.eligibility.fraction
+        invited = self._invite(signed) if only is None else only
         for device in self.devices:
-            if not (is_selected(signed.hash, device.id, fraction) if only is None else device.id in only):
+            if device.id not in invited:
                 continue
             pace = self.pace(device.id, plan.round) if self.pace else 0.0
             if pace is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 import warnings
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -91,7 +92,7 @@ def simulate(
         validation: The examples on which every version is evaluated.
         holdout: The fraction of each device's examples that is held out for evaluation.
         device_labels: Each device's labels, keyed by device id. The settings ``labels`` and ``training_for`` use them.
-            The label ``site`` groups devices for the metrics per site, and for ``robust``.
+            The label ``site`` groups devices for cohorts, for the metrics per site, and for ``robust``.
         server: The server optimizer: a name, ``module:factory``, an ``[optimizer]`` table, or an object with a
             ``step(mean)`` method. It sees only the mean update, so it also works with secure aggregation.
         clips: The ``[clips]`` table of ``coordinator.toml``.
@@ -152,7 +153,8 @@ def simulate(
             f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
         )
     strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
-    table = _with_defaults(given, len(devices), combines=combine is not None)
+    sites = Counter(device.labels.get(SITE) for device in devices)
+    table = _with_defaults(given, list(sites.values()), combines=combine is not None)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = build(CoordinatorConfig, unused | tables, where="simulate")
@@ -172,7 +174,12 @@ def simulate(
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
-    check_sites(configured.rounds, len({device.labels.get(SITE) for device in devices}))
+    if short := sorted(
+        str(site) for site, size in sites.items() if size < configured.rounds.aggregation.minimum_cohort
+    ):
+        text = f"these sites have fewer devices than minimum_cohort, and do not train: {', '.join(short)}"
+        warnings.warn(f"{text}. Give more devices the same label `site`", stacklevel=2)
+    check_sites(configured.rounds, len(sites))
     _check_executors(executor, devices)
     lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
     if progress and lowered and (warning := cohort_warning(configured.rounds.aggregation.minimum_cohort)):
@@ -250,13 +257,13 @@ def simulate(
     return run
 
 
-def _with_defaults(given: dict[str, Any], devices: int, *, combines: bool) -> dict[str, Any]:
-    """Return a ``[rounds]`` table with the defaults that differ in a simulation of this many devices."""
+def _with_defaults(given: dict[str, Any], sites: list[int], *, combines: bool) -> dict[str, Any]:
+    """Return a ``[rounds]`` table with the defaults that differ in a simulation with sites of these sizes."""
     if combines and given.get("aggregation", {}).get("update_bytes"):
         raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
-    table = merge(RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, devices)}}, given)
+    table = merge(RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, sum(sites))}}, given)
     config = build(RoundConfig, table, where="simulate")
-    cohort = max(cohort_for(devices, config.selection.fraction), config.aggregation.minimum_owners)
+    cohort = max(cohort_for(min(sites), config.selection.fraction), config.aggregation.minimum_owners)
     secure = {"minimum_cohort": cohort, "update_bytes": 0 if combines else None}
     return merge(RoundConfig, {"aggregation": secure}, table)
 

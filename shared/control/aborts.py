@@ -118,8 +118,12 @@ def _is_declined_for_good(row: RoundRow) -> bool:
 
 
 def too_few_selected(plan: Plan) -> str:
-    """Return the message for an operator whose ``fraction`` selects too few of the ready devices."""
+    """Return the message for an operator whose plan would invite too few devices."""
     fewest = plan.fewest_per_site
+    if plan.eligibility.fraction >= 1:
+        cohort = f" at sites with a cohort of {fewest}" if fewest > 1 else ""
+        needed = max(fewest, plan.quorum.minimum)
+        return f"devices: a version needs {needed} available ones{cohort}. See `fleetfed fleet devices`"
     sites = f", at sites with at least {fewest} each" if fewest > 1 else ""
     return (
         f"fraction = {plan.eligibility.fraction:g} selects too few of the ready devices. A version needs "

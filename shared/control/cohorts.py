@@ -40,16 +40,14 @@ def remedy(site: ShortSite) -> str:
     found = []
     if site.quarantined:
         found.append(f"`fleetfed fleet unquarantine {shlex.quote(site.quarantined[0])}` lifts the quarantine")
-    elif site.reasons.keys() - {"not_selected"}:
+    elif site.reasons:
         found.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
-    if "not_selected" in site.reasons:
-        found.append("a larger `--fraction` selects more devices")
-    elif site.devices >= site.needed:
+    if site.devices >= site.needed:
         found.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY}")
     elif site.devices >= _FEWEST:
         found.append(f"`fleetfed round start --minimum-cohort {site.devices}` lowers the minimum{_POLICY}")
     if not site.reasons and not site.quarantined:
-        found.append("move its devices to a larger site")
+        found.append("let its devices share a gateway with others, so that they form a cohort")
     return ", or ".join(found)
 
 

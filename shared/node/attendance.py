@@ -116,6 +116,14 @@ class Attendance:
             absence.rest = 2 ** (absence.missed - 1) - 1
 
 
+def may_return(away: int, deadline: float) -> bool:
+    """Return whether a round counts on a device that has been away for so long; both are in milliseconds.
+
+    Two deadlines let a device skip one round, and let a dead site delay only two.
+    """
+    return away < 2 * deadline
+
+
 def missing_below(
     own: Iterable[MissingAnswer], below: Mapping[str, DeviceCount], *, round: int
 ) -> tuple[MissingAnswer, ...]:

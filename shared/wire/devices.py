@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id, Millis
 from fleetfed.shared.wire.messages import MemberStatus
 
@@ -43,6 +44,7 @@ class DeviceSummary(MemberStatus):
     Attributes:
         heard: when it last said something of its own accord, by the gateway's clock; 0 for not since that started.
         contested: when two programs last used its identity at once, by the gateway's clock; 0 for never.
+        absence: milliseconds for which it was last off or resting; 0 if its gateway has not seen it return.
         labels: its own, as many as fit `MAX_LABELS`.
         round: the last round that invited it; 0 for none since the gateway started.
         version: of the model that it last trained, or declined to train.
@@ -53,6 +55,7 @@ class DeviceSummary(MemberStatus):
     site: Id
     heard: Millis = 0
     contested: Millis = 0
+    absence: Millis = field(default=0, metadata=SPARSE)
     labels: Labels = field(default_factory=dict)
     round: Count = 0
     version: Count = 0

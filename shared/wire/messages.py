@@ -608,6 +608,7 @@ class Proposal:
         longest: in plain mode, devices whose updates are the longest for their weight, in units of the site's median;
             they count, and are suspected first if the model diverges.
         processor: by site, milliseconds of processor time that its gateway has used since its last proposal.
+        waited: for devices that became ready late, the seconds from the round's opening until then.
     """
 
     plan: Bytes32
@@ -619,6 +620,7 @@ class Proposal:
     processor: Annotated[dict[Id, Annotated[int, Range(0, limits.MAX_USAGE)]], Length(0, limits.MAX_LISTED)] = field(
         default_factory=dict
     )
+    waited: Annotated[dict[Id, Tally], Length(0, limits.MAX_LISTED)] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -668,7 +670,7 @@ class MemberState(StrEnum):
     SLEEPING = "sleeping"
     """Went offline on purpose and will be back: counted among those a round waits for."""
     RESTING = "resting"
-    """Connected, but one of its own conditions does not hold; `Presence.problem` says which. No round waits for it."""
+    """Connected, but one of its own conditions does not hold; `Presence.problem` says which."""
     NOT_READY = "not_ready"
     """Connected, but its data, trainer or disk are unusable; `Presence.problem` says how. No round waits for it."""
     DISCONNECTED = "disconnected"
@@ -718,6 +720,11 @@ class MemberStatus:
     skipped: Annotated[str, Length(0, 40)] = ""
     unusable: Count = 0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
+
+    @property
+    def takes_part(self) -> bool:
+        """Whether the member is ready, or can become ready without a person's help."""
+        return self.state not in (MemberState.DISCONNECTED, MemberState.NOT_READY) and self.problem != "paused"
 
     def status_fields(self) -> dict[str, Any]:
         """Return the fields of `MemberStatus` by name, for another message about the same member."""
@@ -922,7 +929,7 @@ class ShortSite:
         needed: fewest devices in a sum.
         owners, owners_needed: the same for the owners of these devices.
         reasons: how many of its other devices take no part, and why: a `MemberState`, ``quarantined``,
-            ``absent`` in the last rounds, other ``labels``, or ``not_selected`` by the plan's fraction.
+            ``absent`` in the last rounds, or other ``labels``.
         quarantined: some of its devices that an operator can release.
     """
 

@@ -26,15 +26,14 @@ from fleetfed_testing.round_events import (
 from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.closing import EMPTY_SITE_WAIT, close_time
 from fleetfed.gateway.round_state import (
-    EMPTY_SITE_WAIT,
     KEPT,
     NEVER,
     RETRY,
     RETRY_CAP,
     GatewayContext,
     RoundMachine,
-    close_time,
 )
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
@@ -190,14 +189,13 @@ def test_a_quorum_waits_for_the_sites_share_of_the_fleets_minimum(make: Make) ->
     assert machine.next_deadline() == plan.deadline
 
 
-def test_a_quorum_does_not_wait_for_a_sum_that_no_connected_device_can_complete(make: Make) -> None:
+def test_a_quorum_waits_for_a_lost_device_only_if_it_can_complete_the_sum(make: Make) -> None:
     hopeless, lost = (make(*"abcde", plan=masked_plan(2.0, minimum_cohort=cohort)) for cohort in (6, 5))
     lost.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="e", state=MemberState.LOST), T0)
     for machine in (hopeless, lost):
         for name in "abcd":
             machine.handle(update(name), T0)
-        assert machine.next_deadline() == T0 + 2_400
-    lost.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="e", state=MemberState.READY), T0)
+    assert hopeless.next_deadline() == T0 + 2_400
     assert lost.next_deadline() == lost.record.plan.deadline
 
 

@@ -13,6 +13,7 @@ from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.round_events import (
     FLEET,
     commit,
+    declined,
     kinds,
     name_of,
     only,
@@ -288,7 +289,7 @@ def test_updates_are_rejected_as_late_after_upstream_closes_the_round() -> None:
     machine, rnd, _ = with_round("d-0", "d-1")
     machine.handle(update("d-0", plan=rnd.record.hash), T0)
     closed = ev.UpstreamResultsArrived(results=Results(closed=pack_ids([rnd.record.hash])))
-    assert kinds(machine.handle(closed, T0)) == ["MakeProposal"]
+    assert kinds(machine.handle(closed, T0)) == ["MakeProposal", "PublishResults"]
     late = machine.handle(update("d-1", plan=rnd.record.hash), T0)
     assert [each.reason for each in late if isinstance(each, ev.Reject)] == [RejectReason.LATE]
     machine.validate()
@@ -475,7 +476,7 @@ def test_absent_devices_may_complete_a_masked_sum_that_has_too_few_members() -> 
 def test_site_larger_than_the_cohort_gets_a_persisted_selection_fraction(tmp_path: Path) -> None:
     site, event = Site(*TEN), plan_event(1, cohort=4)
     out = site.machine.handle(event, T0)
-    signed, fraction = split_fraction(next(each.raw for each in out if isinstance(each, ev.RelayPlan)))
+    signed, fraction, _ = split_fraction(next(each.raw for each in out if isinstance(each, ev.RelayPlan)))
     assert signed == event.raw
     assert site.machine.round is not None
     assert site.machine.round.expected == {name for name in TEN if is_selected(event.hash, name, fraction)}
@@ -534,3 +535,44 @@ def test_device_count_is_not_scheduled_while_upstream_is_disconnected() -> None:
     assert machine.next_deadline() is None, "its timer would fire forever"
     machine.handle(ev.UpstreamConnected(), T0 + 3)
     assert machine.next_deadline() == T0 + 3 + DEVICE_COUNT_SOON
+
+
+def test_site_below_the_cohort_invites_nobody_and_relays_the_plan_for_gateways_below() -> None:
+    event = plan_event(1, secure=FLEET.secure(minimum_cohort=5))
+    out = Site(*TEN[:4]).machine.handle(event, T0)
+    assert kinds(out) == ["StoreRound", "RelayPlan", "MakeProposal"]
+    (relayed,) = (each.raw for each in out if isinstance(each, ev.RelayPlan))
+    assert split_fraction(relayed) == (event.raw, 1, 0)
+    assert ev.RelayPlan(event.raw) in Site(*TEN[:5]).machine.handle(replace(event, raw=relayed), T0)
+
+
+def test_gateway_that_just_started_waits_for_presence_before_it_invites_nobody() -> None:
+    site, event = Site(), plan_event(1, secure=FLEET.secure(minimum_cohort=5))
+    site.machine.handle(ev.SiteConnected(T0 + 50), T0)
+    assert site.machine.handle(event, T0) == []
+    for name in TEN:
+        site.say(name, MemberState.READY)
+    assert site.machine.next_deadline() == T0 + 50
+    assert ev.RelayPlan(event.raw) in site.machine.handle(TimerFired(), T0 + 50)
+
+
+@pytest.mark.parametrize(
+    ("fifth", "wasted"), [("lost", [1, 2]), ("silent", [1, 2, 4, 8]), ("declines", [1, 2, 4, 8]), ("same owner", [1])]
+)
+def test_site_whose_sums_keep_falling_short_stops_inviting_its_devices(fifth: str, wasted: list[int]) -> None:
+    owners = 2 if fifth == "same owner" else 1
+    site, invited = Site(*TEN[:5], secure=FLEET.secure(minimum_cohort=5, minimum_owners=owners)), []
+    if fifth == "lost":
+        site.say(TEN[4], MemberState.LOST)
+
+    def answer() -> None:
+        rnd = site.machine.round
+        assert rnd is not None
+        if rnd.expected:
+            invited.append(site.number)
+        if fifth == "declines":
+            site.machine.handle(replace(declined(TEN[4]), plan=rnd.record.hash), site.now)
+
+    for _ in range(10):
+        site.round(*TEN[: 3 + owners], meanwhile=answer)
+    assert invited == wasted

@@ -58,7 +58,7 @@ async def test_default_policy_prevents_an_operator_from_isolating_one_update(fle
     for name in fleet.devices[1:]:
         await fleet.ask(Command.FLEET_QUARANTINE, id=name)
     await fleet.begin(start_when=1, deadline=2.0, expires=4.0)
-    assert (await fleet.finished())["outcome"] == "aborted"
+    await fleet.until(lambda status: "a cohort of 5" in status.waiting_for)
     assert (await fleet.ask(Command.ROUND_STATUS))["version"] == 1
 
 

@@ -23,6 +23,7 @@ from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.delta import decode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, open_body, parse_header
 from fleetfed.shared.wire.messages import Commit, Receipt, Response, Reveal
+from fleetfed.shared.wire.selection import split_fraction
 from fleetfed.shared.wire.topics import Broadcast, BroadcastTopic, MemberKind, MemberTopic, Verb, parse
 from tests.simulation.network import Message
 from tests.simulation.setting import BELOW, Setting
@@ -76,10 +77,11 @@ class Ledger:
             if topic.what in (Broadcast.RESULTS, Broadcast.COSIGN) and message.payload:
                 self._gateway_headers[topic.site] = parse_header(message.payload)
             if topic.what in (Broadcast.PLAN, Broadcast.COSIGN) and message.payload:
-                fields = parse_header(message.payload).fields
+                signed = split_fraction(message.payload)[0]
+                fields = parse_header(signed).fields
                 # A plan is the same for all sites, and every gateway passes it on.
                 whose = topic.site if fields.kind is MessageKind.COSIGN else ""
-                self._once(message.payload, fields.kind, whose, fields.round)
+                self._once(signed, fields.kind, whose, fields.round)
             return
         if not isinstance(topic, MemberTopic):
             return

@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
+from fleetfed.cloud_coordinator.coordinator.members.deadline import deadline_advice
 from fleetfed.cloud_coordinator.coordinator.members.expiries import expiry_warnings
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
@@ -75,6 +76,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,
+            *deadline_advice(fleet.reachable(), machine.run.config, failing=machine.failures > 0, now=clock()),
             *releases.warnings(),
             coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),

@@ -172,6 +172,10 @@ class RoundCommands:
 
     def _settings(self, overrides: Table) -> RoundConfig:
         """Return the configured settings with an operator's overrides."""
+        deadline = overrides.get("deadline")
+        if isinstance(deadline, int | float) and deadline >= self.defaults.expires:
+            # The configured expiry belongs to a shorter deadline.
+            overrides = {"expires": 0.0, **overrides}
         table = config.merge(RoundConfig, to_table(self.defaults), overrides)
         return config.build(RoundConfig, table, where="round start")
 

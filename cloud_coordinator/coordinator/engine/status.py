@@ -111,7 +111,9 @@ class StatusPublisher:
     def short_sites(self) -> tuple[ShortSite, ...]:
         """Return the sites with too few devices for a masked sum under the current settings."""
         quarantined = frozenset(self.quarantine.devices)
-        return self._cohorts.find(self.fleet, self.machine.run.config, quarantined=quarantined)
+        return self._cohorts.find(
+            self.fleet, self.machine.run.config, quarantined=quarantined, now=self.context.clock()
+        )
 
 
 def published_row(record: RoundRecord) -> Table:
@@ -141,8 +143,9 @@ def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
         return ""
     wanted = settings.start_when
     why = f"start_when = {wanted}" + (f", minus {wanted - needed} revoked or absent" if needed < wanted else "")
-    if needed == settings.quorum_minimum != wanted:
-        why = f"a version needs quorum_minimum = {needed}"
+    setting, minimum = max(settings.minimum_contributors.items(), key=lambda each: each[1])
+    if machine.fleet.possible < minimum and minimum > wanted:
+        why = f"a version needs {setting} = {minimum}"
     problems = aborts.tally(fleet.problems())
     not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
     return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"

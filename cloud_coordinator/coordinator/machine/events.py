@@ -121,6 +121,7 @@ class FleetChanged:
         stopped: Direct gateways that stopped permanently.
         devices: Number of devices that are ready or asleep, in all their subtrees.
         resting: Number of devices that are connected, but whose ``[ready]`` conditions are not met.
+        lost: Number of devices whose connection broke.
         known: Number of devices in any state, including those of disconnected gateways.
         tiers: Largest number of gateways between a device and the coordinator.
         ahead: Whether the fleet may be ahead of the database, so that no round may open.
@@ -131,9 +132,15 @@ class FleetChanged:
     stopped: frozenset[str] = frozenset()
     devices: int
     resting: int = 0
+    lost: int = 0
     known: int = 0
     tiers: int = 1
     ahead: bool = False
+
+    @property
+    def possible(self) -> int:
+        """Number of devices that could answer a round, if those that are lost or resting return."""
+        return self.devices + self.resting + self.lost
 
 
 @dataclass(frozen=True, slots=True)

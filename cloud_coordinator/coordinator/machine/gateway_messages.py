@@ -20,6 +20,7 @@ class UpdateHeader:
         header: Hash of the header.
         size: Bytes of the update as it was sent.
         signed_at: When the device signed it, in unix milliseconds by its clock; 0 from a device without a clock.
+            The time for which the device was off or resting in the round is subtracted.
         usage: The resource usage that the device reports, or None.
         seed: Hash of its mask seed, in secure mode; never stored.
         serial: The serial number of its certificate; never stored.

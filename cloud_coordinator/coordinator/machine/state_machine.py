@@ -68,6 +68,8 @@ from fleetfed.shared.wire.metric import Best, Score
 _RETRY_FIRST: Final = 1_000
 _RETRY_MOST: Final = 60_000
 """Milliseconds between rounds that fail: a fleet without eligible devices must not be asked without a pause."""
+_PAUSE_MOST: Final = 3_600_000
+"""Most milliseconds between rounds that keep running out of time."""
 
 _SET_BACK: Final = 60_000
 """Milliseconds that the clock may be set back to before an open round's start without ending that round."""
@@ -134,6 +136,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._not_before = closed + round(run.config.interval * 1000) if closed else 0
         self._waiting_since = closed
         self._failures = 0
+        self._timeouts = 0
         self._seen_gateways: frozenset[str] = frozenset()
         super().__init__(State.COLLECTING if round_ is not None else self._idle_state())
 
@@ -175,11 +178,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def needed(self) -> int:
-        """Number of devices that must be ready or asleep before a round opens; at least the minimum for a version."""
-        config = self.run.config
-        if self.run.measurement:
-            return config.quorum_minimum
-        return max(self._requirement.needed(config.start_when, revoked=self.run.revoked), config.quorum_minimum)
+        """Number of devices that must be ready or asleep before a round opens.
+
+        With the devices that may return, they must be enough for a version.
+        """
+        config, fleet = self.run.config, self.fleet
+        wanted = 1 if self.run.measurement else self._requirement.needed(config.start_when, revoked=self.run.revoked)
+        return max(wanted, max(config.minimum_contributors.values()) - fleet.resting - fleet.lost)
 
     @property
     def awaited(self) -> set[str]:
@@ -333,12 +338,12 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _retry_soon(self, now: int) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
-        self._failures = 0
+        self._failures = self._timeouts = 0
         self._not_before, self._waiting_since = min(self._not_before, now + _SETTLE), now
 
-    def _schedule_next(self, now: int) -> list[Instruction]:
-        """Schedule the next round after the configured interval, or after a growing delay if the last ones failed."""
-        wait = round(self.run.config.interval * 1000)
+    def _schedule_next(self, now: int, seconds: float) -> list[Instruction]:
+        """Schedule the next round after a pause, or after a growing delay if the last ones failed."""
+        wait = round(seconds * 1000)
         if self._failures:
             wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _RETRY_MOST))
         self._not_before, self._waiting_since = now + wait, now
@@ -357,6 +362,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _update_fleet(self, event: FleetChanged, now: int) -> list[Instruction]:
         for gateway in event.gateways - self.fleet.gateways:
             self._attendance.member_returned(gateway)
+        if self._failures and event.devices > self.fleet.devices:
+            # More devices may be what the last attempts lacked. No interval follows a round that did not open.
+            interval = 0 if self.run.problem else round(1000 * self.run.config.interval)
+            self._not_before = min(self._not_before, self._waiting_since + max(interval, _RETRY_FIRST))
         self.fleet = event
         self._update_requirement(now)
         self._adjust_for_clock_change(now)
@@ -461,8 +470,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._failures += 1
         # A persistent problem makes every further attempt fail too, so an operator has to investigate.
         desired_state = self.run.desired_state if event.passing else DesiredState.PAUSE
-        self.run = replace(self.run, desired_state=desired_state, problem=event.reason)
-        return [StoreRun(), *self._schedule_next(now)]
+        before, self.run = self.run, replace(self.run, desired_state=desired_state, problem=event.reason)
+        stored = [StoreRun()] if self.run != before else []
+        return [*stored, *self._schedule_next(now, 0)]
 
     def _resume_round(self, round_: Round, now: int) -> list[Instruction]:
         """Continue a round that was open when the process exited."""
@@ -522,11 +532,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         assert self.round is not None
         self.made += 1
         self._score = event.score
-        self._failures = 0
+        self._failures = self._timeouts = 0
         stored: list[Instruction] = []
         if self.run.config.early_stopping:
             self.run, stored = replace(self.run, best=self.run.best.after(event.score, event.version)), [StoreRun()]
-        return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now)]
+        return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now, self.run.config.interval)]
 
     def _record_attendance(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""
@@ -543,7 +553,12 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if not self.round.trains:
             return [StoreAbort(number, reason), PublishEnd(), *self._end_measurement(now)]
         self._failures += 1
-        return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now)]
+        config, pause = self.run.config, 0.0
+        if self.round.exchanges and now - self.round.opened >= 1000 * config.deadline:
+            # Devices may have trained in vain, so the pause grows with the length of the rounds.
+            pause = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _PAUSE_MOST / 1000)
+            self._timeouts += 1
+        return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now, max(config.interval, pause))]
 
     def _abort_future_round(self, round_: Round, now: int) -> list[Instruction]:
         """Abort a round that was opened before the clock was set back: it would last until that time comes again."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -10,13 +10,13 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.machine.events import FleetChanged
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.attendance import missing_below
+from fleetfed.shared.node.attendance import may_return, missing_below
 from fleetfed.shared.node.identity_conflict import IdentityConflict
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Plan, Presence
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected, site_fraction
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _PROBLEMS: Final = 5
@@ -144,6 +144,7 @@ class KnownFleet:
             stopped=frozenset(name for name in self.presences if self.state(name) is MemberState.DISCONNECTED),
             devices=_total(c.ready + c.sleeping for name, c in self.device_counts.items() if name in present),
             resting=_total(c.resting for name, c in self.device_counts.items() if name in present),
+            lost=_total(c.lost for name, c in self.device_counts.items() if name in present),
             known=_total(device_count.devices for device_count in self.device_counts.values()),
             tiers=min(1 + max((device_count.level for device_count in self.device_counts.values()), default=0), 8),
         )
@@ -211,30 +212,40 @@ class KnownFleet:
         }
         return missing_below(own, below, round=round)
 
-    def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
-        """Return how many of a plan's selected devices are likely to answer.
+    def reachable(self) -> list[DeviceSummary]:
+        """Return the listed devices of the gateways that are ready or asleep."""
+        return [device for name, each in self.lists.items() if self.state(name) in _PRESENT for device in each.devices]
 
-        These are the ready devices that did not miss the last rounds. If they are too few for any draw, all ready or
-        sleeping devices count. In secure mode, a site's devices count only if there are enough for a sum. Devices that
-        are in no list, because there are too many or the list has not arrived, are estimated.
+    def available(self, deadline: float, now: int) -> tuple[list[DeviceSummary], int]:
+        """Return the listed devices that can answer within ``deadline`` milliseconds, and the number of unlisted ones.
+
+        Devices are unlisted if there are too many, or if their list has not arrived.
         """
-        device_counts = [
-            device_count for name, device_count in self.device_counts.items() if self.state(name) in _PRESENT
-        ]
-        lists = [each for name, each in self.lists.items() if self.state(name) in _PRESENT]
+        listed = self.reachable()
+        unlisted = max(0, self.summary().devices - sum(each.state in _PRESENT for each in listed))
+        return [each for each in listed if is_available(each, deadline, now)], unlisted
+
+    def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
+        """Return how many of the devices that the gateways will invite to a round are likely to answer.
+
+        These are the ready devices that did not miss the last rounds. If they are too few for any draw, all available
+        devices count. Unlisted devices are estimated.
+        """
+        known, unlisted = self.available(plan.deadline - plan.opened, plan.opened)
         absent = frozenset[str]().union(*map(self.absent, self.device_counts))
-        known = [device for each in lists for device in each.devices if device.state in _PRESENT]
-        likely = [member for member in known if member.state is MemberState.READY and member.id not in absent]
-        unnamed = max(
-            0, _total(device_count.ready + device_count.sleeping for device_count in device_counts) - len(known)
-        )
-        if len(likely) + unnamed < plan.quorum.minimum:
-            likely = known
-        sites = Counter(each.site for each in likely if is_invited(plan_hash, each.id, plan.eligibility, quarantined))
-        return (
-            sum(count for count in sites.values() if count >= plan.fewest_per_site)
-            + unnamed * plan.eligibility.fraction
-        )
+        # Secure rounds wait for the cohort that they invite. In plain rounds, devices with other labels decline.
+        labels = plan.eligibility.labels.items() if plan.fewest_per_site > 1 else frozenset[tuple[str, str]]()
+        known = [each for each in known if each.id not in quarantined and labels <= each.labels.items()]
+        likely = [each for each in known if each.state is MemberState.READY and each.id not in absent]
+        sites: defaultdict[str, tuple[dict[str, str], dict[str, str]]] = defaultdict(lambda: ({}, {}))
+        for each in known if plan.fewest_per_site > 1 or len(likely) + unlisted < plan.quorum.minimum else likely:
+            # Only gateways judge owners, because they notice when a device's certificate is replaced.
+            sites[each.site][each.state is not MemberState.READY][each.id] = each.id
+        count = unlisted * plan.eligibility.fraction
+        for site, (ready, others) in sites.items():
+            fraction = site_fraction(plan, plan_hash, site, ready=ready, others=others)
+            count += sum(fraction >= 1 or is_selected(plan_hash, name, fraction) for name in (*ready, *others))
+        return count
 
     def absent(self, gateway: str) -> frozenset[str]:
         """Return some of the absent members below a gateway: they missed the last rounds and are not awaited."""
@@ -258,6 +269,11 @@ class KnownFleet:
     def site_of(self, name: str) -> str | None:
         """Return a device's site, as its gateway reports it; None if no gateway lists the device."""
         return found[1].site if (found := self.device(name)) else None
+
+
+def is_available(device: DeviceSummary, deadline: float, now: int) -> bool:
+    """Return whether a device is ready or asleep, or may return within ``deadline`` milliseconds."""
+    return device.state in _PRESENT or (device.takes_part and may_return(now - device.since, deadline))
 
 
 def _total(counts: Iterable[int]) -> int:

@@ -1,7 +1,7 @@
 """Find sites with too few devices for secure aggregation, and explain why. Pure.
 
-No sum of fewer than ``minimum_cohort`` devices, or of fewer than ``minimum_owners`` owners, is revealed. So one missing
-device can waste the training of its whole site. This module finds such sites before a round opens.
+No sum of fewer than ``minimum_cohort`` devices, or of fewer than ``minimum_owners`` owners, is revealed. A site with
+too few available devices therefore invites nobody. This module finds such sites for the operator.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.node.attendance import may_return
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 
@@ -20,8 +21,8 @@ _HERE: Final = "here"
 _QUARANTINED: Final = "quarantined"
 _NAMED: Final = 5
 """Most quarantined devices of a site that are named; the others are only counted."""
-_AWAKE_IN_TIME: Final = 0.5
-"""Weight of a sleeping device, which may or may not wake up during the round."""
+_RECHECK: Final = 10_000
+"""Milliseconds for which a result is cached. Devices that stay away cease to be available."""
 
 
 class ShortSiteFinder:
@@ -33,7 +34,9 @@ class ShortSiteFinder:
     def __init__(self) -> None:
         self._known: dict[str, tuple[_Inputs, list[ShortSite]]] = {}
 
-    def find(self, fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str]) -> tuple[ShortSite, ...]:
+    def find(
+        self, fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str], now: int
+    ) -> tuple[ShortSite, ...]:
         """Return the sites whose updates will probably not count. Those with quarantined devices come first.
 
         Sites of a gateway with more devices than it can list are not checked.
@@ -42,21 +45,25 @@ class ShortSiteFinder:
             fleet: The known fleet, with the gateways' device lists.
             config: The configuration of the rounds.
             quarantined: Ids of the quarantined devices.
+            now: The current time, in unix milliseconds.
         """
         before, self._known = self._known, {}
         if config.aggregation.mode is not Mode.SECURE:
             return ()
         for gateway, listed in fleet.lists.items():
-            now = _Inputs(
+            inputs = _Inputs(
                 listed=listed,
                 is_away=fleet.state(gateway) is not MemberState.READY,
                 absent=fleet.absent(gateway),
                 quarantined=quarantined,
                 config=config,
                 owners=len(fleet.owners),
+                time=now - now % _RECHECK,
             )
             known = before.get(gateway)
-            self._known[gateway] = known if known and known[0] == now else (now, _find_short_sites(now, fleet.owners))
+            self._known[gateway] = (
+                known if known and known[0] == inputs else (inputs, _find_short_sites(inputs, fleet.owners))
+            )
         short = (site for _, found in self._known.values() for site in found)
         return tuple(sorted(short, key=lambda each: (not each.quarantined, -each.devices, each.site)))
 
@@ -72,6 +79,7 @@ class _Inputs:
         quarantined: Ids of the quarantined devices of the whole fleet.
         config: The configuration of the rounds.
         owners: Number of devices whose owner is known.
+        time: The current time, rounded down.
     """
 
     listed: DeviceList
@@ -80,6 +88,7 @@ class _Inputs:
     quarantined: frozenset[str]
     config: RoundConfig
     owners: int
+    time: int
 
 
 def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSite]:
@@ -90,14 +99,16 @@ def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSi
             state = _QUARANTINED
         elif now.is_away:
             state = MemberState.LOST.value
-        elif device.state not in (MemberState.READY, MemberState.SLEEPING):
+        elif not is_available(device, 1000 * now.config.deadline, now.time):
             state = device.state.value
-        elif device.id in now.absent:
+        elif device.id in now.absent and (
+            device.state is MemberState.READY or not may_return(now.time - device.since, 1000 * now.config.deadline)
+        ):
             state = "absent"
         elif not now.config.selection.labels.items() <= device.labels.items():
             state = "labels"
         else:
-            state = _HERE if device.state is MemberState.READY else device.state.value
+            state = _HERE
         sites[device.site][state].append(device.id)
     judged = (_check_site(site, devices, now.config, owner_of) for site, devices in sites.items())
     return [site for site in judged if site is not None]
@@ -114,20 +125,15 @@ def _check_site(
         config: The configuration of the rounds.
         owner_of: The owner of each device, where it is known.
     """
-    here, asleep = devices.get(_HERE, ()), devices.get(MemberState.SLEEPING.value, ())
-    expected = config.selection.fraction * (len(here) + _AWAKE_IN_TIME * len(asleep))
-    known = [owner_of[device] for device in (*here, *asleep) if device in owner_of]
+    here = devices.get(_HERE, ())
     # A device whose owner is not known yet may have a distinct owner, so it counts as one.
-    owners = len(set(known)) + len(here) + len(asleep) - len(known)
-    if expected >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
+    owners = len({owner_of.get(device, device) for device in here})
+    if len(here) >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
         return None
-    selected = int(config.selection.fraction * len(here))
     reasons = {state: len(each) for state, each in devices.items() if state != _HERE}
-    if selected < len(here):
-        reasons["not_selected"] = len(here) - selected
     return ShortSite(
         site=site,
-        devices=selected,
+        devices=len(here),
         needed=config.aggregation.minimum_cohort,
         owners=owners,
         owners_needed=config.aggregation.minimum_owners,

@@ -22,7 +22,7 @@ from fleetfed.shared.trust.certificates import claimed_site
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, decode_message, digest, parse_header
 from fleetfed.shared.wire.messages import Plan, Proposal
-from fleetfed.shared.wire.selection import check_invited
+from fleetfed.shared.wire.selection import check_invited, site_limit
 from fleetfed.shared.wire.update import PLAIN, UpdateExtension, model_hash
 
 _LEAF_MAY_ADMIT: Final = frozenset(
@@ -114,6 +114,10 @@ def verify_proposal(
             if site is not None and error.reason in _LEAF_MAY_ADMIT:
                 sites[name] = site
         else:
+            if waited := proposal.waited.get(member.device):
+                # A gateway that restarted reports too long a wait, so the device's time is unknown.
+                ended = member.signed_at - 1000 * waited
+                member = replace(member, signed_at=ended if ended >= current.plan.opened else 0)
             members.append(member)
             keys[member.header] = key
     return ProposalVerified(
@@ -169,7 +173,10 @@ def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now:
         detail = f"the update has the shape {shape}, but the plan requires {wanted}"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
     current.check_shape(header, extension)
-    check_invited(current.hash, certificate.id, plan.eligibility, current.quarantined)
+    eligibility = plan.eligibility
+    if eligibility.fraction < 1:
+        eligibility = replace(eligibility, fraction=site_limit(plan, current.hash, certificate.site))
+    check_invited(current.hash, certificate.id, eligibility, current.quarantined)
     seed, key = current.open_seed(header)
     member = UpdateHeader(
         device=certificate.id,

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
-from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.members.search import Roster, Search
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
@@ -19,7 +18,6 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.messages import MemberState
 
 _log = logging.getLogger(__name__)
 
@@ -43,6 +41,7 @@ class InvalidSumObserver(Observer):
 
     def __init__(self, *, context: Context, fleet: KnownFleet, quarantine: QuarantineList) -> None:
         self._store, self._fleet, self._quarantine = context.store, fleet, quarantine
+        self._clock = context.clock
         stored = self._store.decoded_document(_SEARCHES, Searches, what="search for faulty devices")
         self._searches = (stored or Searches()).gateways
         self._wrapped: set[str] = set()
@@ -50,8 +49,11 @@ class InvalidSumObserver(Observer):
     def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
         wanted = list(chain(*(each.left_out(self._roster(name, config)) for name, each in self._searches.items())))
+        if not wanted:
+            return ()
+        listed, unlisted = self._fleet.available(1000 * config.deadline, self._clock())
         # With too few devices, rounds would not open or would abort, even if the fault is gone.
-        if config.selection.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum:
+        if config.selection.fraction * (len(listed) + unlisted - len(wanted)) < config.quorum_minimum:
             return ()
         return wanted[: limits.MAX_QUARANTINED - len(self._quarantine.devices)]
 
@@ -115,9 +117,10 @@ class InvalidSumObserver(Observer):
             # A device whose owner is not known yet may have a distinct owner.
             each.id: (each.site, self._fleet.owners.get(each.id, each.id))
             for each in (listed.devices if listed else ())
-            if each.state in (MemberState.READY, MemberState.SLEEPING)
+            if is_available(each, 1000 * config.deadline, self._clock())
             and each.id not in away
             and config.selection.labels.items() <= each.labels.items()
         }
-        cohort = math.ceil(config.aggregation.minimum_cohort / (config.selection.fraction or 1))
-        return Roster(devices=devices, cohort=cohort, owners=config.aggregation.minimum_owners)
+        return Roster(
+            devices=devices, cohort=config.aggregation.minimum_cohort, owners=config.aggregation.minimum_owners
+        )

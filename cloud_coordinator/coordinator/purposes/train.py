@@ -27,6 +27,7 @@ from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire.messages import Outcome, TrainPurpose
 from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.selection import SPARE
 
 _log = logging.getLogger(__name__)
 
@@ -59,17 +60,22 @@ class TrainingRounds(PurposeHandler):
             base=latest.version,
             card=latest.card,
             history=history,
-            devices=self.machine.fleet.devices,
+            devices=self.machine.fleet.possible,
             last_sum=self._largest_sum(self.history[-1].number if self.history else 0, config),
             seconds=self._training_time(config, history),
             analytics=latest.analytics(config, trains=True),
         )
 
     def _largest_sum(self, number: int, config: RoundConfig) -> int:
-        """Return the size of a round's largest sum, which includes devices that connected during that round."""
-        if config.selection.fraction * self.machine.fleet.devices >= config.selection.cohort_cap:
+        """Return the size that a sum can reach, judging by a round's largest sum and by the tiers of the fleet."""
+        fleet, selection = self.machine.fleet, config.selection
+        selected = selection.fraction * fleet.possible
+        if selected >= selection.cohort_cap:
             return 0
-        return max((len(each.members) for each in self.context.store.exchanges(number)), default=0)
+        # Small sites are selected in whole cohorts, so the size of their common sum varies more.
+        step = config.aggregation.minimum_cohort + SPARE if fleet.tiers > 1 else 0
+        likely = min(fleet.possible, int(selected + step + 3 * (step * selected * (1 - selection.fraction)) ** 0.5))
+        return max([likely, *(len(each.members) for each in self.context.store.exchanges(number))])
 
     def _training_time(self, config: RoundConfig, history: History) -> float:
         """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.

@@ -58,13 +58,14 @@ class RoundPlanner:
         verifier, randomness = self.context.verifier, self.context.randomness
         secret = SealSecret.from_bytes(randomness(KEY_SIZE))
         left_out = frozenset(device for each in self.observers for device in each.left_out(config))
+        listed, unlisted = self.fleet.available(1000 * config.deadline, now)
         try:
             plan = make_plan(
                 config,
                 self.purposes[request.subject.kind if request else "train"].purpose(config, request),
                 number=number,
                 tiers=self.machine.fleet.tiers,
-                devices=self.machine.fleet.devices,
+                devices=len(listed) + unlisted,
                 now=now,
                 nonce=randomness(16),
                 policy=verifier.policy.version,
@@ -83,8 +84,8 @@ class RoundPlanner:
         the selection without a list of devices, and every device is equally likely to be selected.
         """
         plan, selects, left_out = draft.plan, self.fleet.selects, draft.left_out
-        for _ in range(_DRAWS):
+        for _ in range(_DRAWS if plan.eligibility.fraction < 1 else 1):
             message = self.context.signer.sign(MessageKind.PLAN, plan, now=now, round=plan.round)
-            if plan.eligibility.fraction >= 1 or selects(plan, message.header.hash, left_out) >= plan.quorum.minimum:
+            if selects(plan, message.header.hash, left_out) >= plan.quorum.minimum:
                 return message
         return None

@@ -16,7 +16,9 @@ from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Robust, Tr
 from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.privacy import Mechanism
 
-Seconds = Annotated[float, Range(0.0, 30 * 86400.0)]
+LONGEST: Final = 30 * 86400.0
+"""The longest time in any setting, in seconds."""
+Seconds = Annotated[float, Range(0.0, LONGEST)]
 
 STRIKE_WINDOW: Final = 20
 """The number of rounds for which an outlier update counts against its device."""
@@ -27,7 +29,8 @@ class SelectionConfig:
     """The ``[rounds.selection]`` table: which devices take part in a round.
 
     Attributes:
-        fraction: The probability that each device is selected for a round.
+        fraction: The probability that each device is selected for a round. In secure rounds, a site selects a whole
+            cohort or nobody.
         labels: The labels that a device must have to take part.
         minimum_examples: The minimum number of training examples that a device needs to take part.
         cohort_cap: The maximum number of updates in one gateway's sum, including those from gateways below it. A
@@ -82,7 +85,8 @@ class RoundConfig:
             stopping.
         interval: The pause between rounds, in seconds.
         start_when: The number of devices that must be ready or asleep before a round opens. The threshold drops when
-            devices are revoked or have been offline for more than 15 seconds.
+            devices are revoked or have been offline for more than 15 seconds. In any case, a round opens only if a site
+            can reach its cohort.
         quorum_fraction: The fraction of the expected devices that must answer before a leaf gateway closes the round.
             After twice the training time, half are enough unless a missing device is asleep. 1 waits for every device.
         quorum_minimum: The minimum number of contributors in the whole fleet for a round to produce a version.
@@ -90,7 +94,8 @@ class RoundConfig:
             Stragglers send their partial work when the time is up. 0 means no limit. To set a fixed time, use
             ``training.seconds``.
         deadline: The time in seconds from when a round opens until leaf gateways close it.
-        expires: The time in seconds from when a round opens until the coordinator closes it.
+        expires: The time in seconds from when a round opens until the coordinator closes it. 0 means 300 seconds
+            after the deadline.
         selection: Which devices take part (``[rounds.selection]``).
         training: The training settings for the devices.
         training_for: Training settings for devices with specific labels (``[[rounds.training_for]]``). Each device uses
@@ -118,8 +123,8 @@ class RoundConfig:
     quorum_fraction: Fraction = 0.8
     quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     time_budget_factor: Annotated[float, Range(0.0, 1000.0)] = 1.5
-    deadline: Annotated[float, Range(0.05, 30 * 86400.0)] = 600.0
-    expires: Annotated[float, Range(0.1, 30 * 86400.0)] = 900.0
+    deadline: Annotated[float, Range(0.05, LONGEST)] = 600.0
+    expires: Seconds = 0.0
     selection: SelectionConfig = field(default_factory=SelectionConfig)
     training: TrainingConfig = field(default_factory=TrainingConfig)
     training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
@@ -131,10 +136,10 @@ class RoundConfig:
     stop_at_divergence: bool = True
 
     def __post_init__(self) -> None:
-        if self.expires <= self.deadline:
+        if self.lifetime <= self.deadline:
             raise ConfigError(
                 f"`expires` ({self.expires:g} s) must be later than `deadline` ({self.deadline:g} s), because gateways "
-                "send their partial sums in between. Raise `expires`."
+                "send their partial sums in between. Raise `expires`, or remove it."
             )
         if self.training.seconds * TRAINING_MARGIN > self.deadline:
             raise ConfigError(
@@ -150,6 +155,11 @@ class RoundConfig:
                 )
         if self.privacy is not None:
             self._check_privacy(self.privacy)
+
+    @property
+    def lifetime(self) -> float:
+        """The seconds from when a round opens until the coordinator closes it."""
+        return self.expires or self.deadline + 300
 
     @property
     def minimum_contributors(self) -> dict[str, int]:

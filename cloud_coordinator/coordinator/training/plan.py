@@ -36,6 +36,7 @@ from fleetfed.shared.wire.messages import (
     Training,
     TrainPurpose,
 )
+from fleetfed.shared.wire.selection import SPARE
 
 _SHORTEST_TRAINING: Final = 10.0
 """Seconds that devices have for training at least: cutting work in shorter rounds would save little."""
@@ -90,7 +91,7 @@ def training_purpose(
         base: The version that devices start from; it carries the clips.
         card: The card of the model.
         history: The training history of the version.
-        devices: The number of devices that are ready or asleep, or 0 if unknown.
+        devices: The number of devices that can answer, or 0 if unknown.
         last_sum: The number of updates in the largest sum of the previous round.
         seconds: The devices' time budget for training, or 0 to use the configured one.
         analytics: What else devices measure. The counts for the configured metrics are added.
@@ -186,7 +187,7 @@ def make_plan(
         config: The configuration of the round.
         number: The number of the round.
         now: The current time, in unix milliseconds.
-        devices: The number of devices that are ready or asleep, or 0 if unknown.
+        devices: The number of devices that can answer, or 0 if unknown.
         purpose, tiers, nonce, policy: As in `Plan`.
         quarantine: As in `Eligibility`.
     """
@@ -211,7 +212,7 @@ def make_plan(
         tiers=tiers,
         opened=now,
         deadline=now + round(config.deadline * 1000),
-        expires=now + round(config.expires * 1000),
+        expires=now + round(config.lifetime * 1000),
         nonce=nonce,
         policy=policy,
     )
@@ -231,8 +232,8 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
     """
     selected = config.selection.fraction * devices
     likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.selection.fraction)))
-    cap = config.selection.cohort_cap
-    return min(max(likely, last_sum, config.aggregation.minimum_cohort), cap) if devices else cap
+    cap, cohort = config.selection.cohort_cap, config.aggregation.minimum_cohort
+    return min(max(likely, last_sum, cohort, min(cohort + SPARE, devices)), cap) if devices else cap
 
 
 def _quantization(

@@ -31,6 +31,7 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
 )
 from fleetfed.shared.wire.revocations import extension_of, revoked_header, short_list
+from fleetfed.shared.wire.selection import site_limit, with_fraction
 
 NOW = unix_ms()
 FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
@@ -218,3 +219,13 @@ def test_device_stops_claiming_the_gateways_certificate_once_it_is_extended() ->
         presence = Presence(state=MemberState.READY, session=3, serial=known.serial, until=until)
         each.receive(f"{ROOT}/b/node", codec.encode(presence), NOW)
         assert each.node_serial == claimed
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_gateway_cannot_raise_the_fraction_above_the_sites_limit(secure: bool) -> None:
+    plan, message = FLEET.plan(1, fraction=1e-9, secure=FLEET.secure() if secure else None)
+    limit = site_limit(plan, message.header.hash, "north")
+    assert (1e-9 < limit < 1) if secure else limit == 1e-9
+    for own, expected in ((1.0, limit), (0.0, 0.0)):
+        event = receiver()._receive_plan(with_fraction(message.encode(), 1.0, own), NOW)
+        assert event.plan.plan.eligibility.fraction == expected

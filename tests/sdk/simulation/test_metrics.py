@@ -31,11 +31,16 @@ def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> 
     parts = partition(DIGITS.x[:1200], DIGITS.y[:1200], devices=8)
     sites = dict(zip(parts, ["north"] * 3 + ["south"] * 3 + ["east"] * 2, strict=True))
     labels = {device: {"site": site} for device, site in sites.items()}
-    found = run(1, trained, parts, metrics=ALL, holdout=0.5, minimum_cohort=3, device_labels=labels, validation=TEST)
+    with pytest.warns(UserWarning, match="do not train: east"):
+        found = run(
+            1, trained, parts, metrics=ALL, holdout=0.5, minimum_cohort=3, device_labels=labels, validation=TEST
+        )
     report, row = found.metrics, found.history[-1]
     assert list(report.sites) == ["north", "south"], "east is smaller than a cohort"
     for name, measured in {"": report.holdout, **report.sites}.items():
-        x, y = held_out((each for device, each in parts.items() if name in ("", sites[device])), 0.5)
+        x, y = held_out(
+            (each for device, each in parts.items() if name in ("", sites[device]) and sites[device] != "east"), 0.5
+        )
         assert_equal_to_sklearn(measured, y, trained.predict(x))
     assert_equal_to_sklearn(report.validation, TEST[1], found.predict(TEST[0]))
     assert report.holdout is not None

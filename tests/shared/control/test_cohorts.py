@@ -34,7 +34,6 @@ def test_site_with_too_few_owners_reports_owner_count_and_remedy() -> None:
         (ASIDE, "fleetfed fleet unquarantine d-03"),
         (ASIDE, "fleetfed round start --minimum-cohort 4"),
         (ShortSite(site="north", devices=4, needed=5, reasons={"lost": 1}), "fleetfed fleet devices --site north"),
-        (ShortSite(site="north", devices=2, needed=5, reasons={"not_selected": 3}), "--fraction"),
         (ShortSite(site="a b", devices=0, needed=5, reasons={"lost": 1}), "fleetfed fleet devices --site 'a b'"),
     ],
 )
@@ -43,4 +42,4 @@ def test_shortage_remedy_includes_the_command_to_run(site: ShortSite, command: s
 
 
 def test_remedy_for_single_device_site_suggests_a_larger_site() -> None:
-    assert remedy(ShortSite(site="north", devices=1, needed=5)) == "move its devices to a larger site"
+    assert remedy(ShortSite(site="north", devices=1, needed=5)).startswith("let its devices share a gateway")

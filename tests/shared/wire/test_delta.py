@@ -21,7 +21,7 @@ PLAN, SIGNED = FLEET.plan(1)
 FIRST, SECOND = SIGNED.encode(), FLEET.plan(2)[1].encode()
 
 
-@pytest.mark.parametrize("message", [SECOND, with_fraction(SECOND, 0.5), SECOND + b"a body with another hash"])
+@pytest.mark.parametrize("message", [SECOND, with_fraction(SECOND, 0.5, 0.5), SECOND + b"a body with another hash"])
 @pytest.mark.parametrize("known", [b"", FIRST])
 def test_a_delta_restores_the_exact_bytes(message: bytes, known: bytes) -> None:
     assert decode_delta(encode_delta(message, known), known) == message

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -11,7 +12,15 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, digest
 from fleetfed.shared.wire.messages import Plan
-from fleetfed.shared.wire.selection import fraction_with_room, is_selected, narrow, split_fraction, with_fraction
+from fleetfed.shared.wire.selection import (
+    fraction_with_room,
+    is_selected,
+    narrow,
+    site_fraction,
+    site_limit,
+    split_fraction,
+    with_fraction,
+)
 
 devices = [f"d-{number:04}" for number in range(2000)]
 
@@ -60,9 +69,28 @@ def test_selection_of_unlisted_devices_keeps_a_margin_below_the_cohort_cap() -> 
 
 
 def test_fraction_prefix_can_only_reduce_the_plan_selection() -> None:
-    assert split_fraction(with_fraction(with_fraction(b"plan", 0.5), 0.25)) == (b"plan", 0.25)
+    assert split_fraction(with_fraction(with_fraction(b"plan", 0.5, 1), 0.25, 0)) == (b"plan", 0.25, 0)
     plan = narrow(crowded(0)[0], 0.25)
     assert narrow(plan, 0.5).eligibility.fraction == 0.25
-    for bad in (b"FFN1", *(with_fraction(b"plan", each) for each in (0.0, 1.5, float("nan")))):
+    for bad in (
+        b"FFN1",
+        *(with_fraction(b"plan", *each) for each in ((0, 1), (1.5, 1), (1, -1), (1, 1.5), (1, float("nan")))),
+    ):
         with pytest.raises(RemoteProtocolError, match="malformed"):
             split_fraction(bad)
+
+
+@pytest.mark.parametrize(("size", "owners"), [(5, 1), (12, 1), (12, 2), (40, 1)])
+def test_site_gets_a_cohort_or_nobody_and_each_device_keeps_its_probability(size: int, owners: int) -> None:
+    fleet, counts = SignedFleet(), Counter[str]()
+    plan, _ = fleet.plan(1, fraction=0.2, secure=fleet.secure(minimum_cohort=5, minimum_owners=owners))
+    site = dict.fromkeys(devices[:size], "large") | {devices[0]: "small"}
+    for number in range(1000):
+        drawn = digest(b"%d" % number)
+        fraction = site_fraction(plan, drawn, "north", ready={}, others=site)
+        assert fraction <= site_limit(plan, drawn, "north")
+        chosen = [name for name in site if is_selected(drawn, name, fraction)]
+        assert not chosen or (len(chosen) >= 5 and len({site[name] for name in chosen}) >= owners)
+        counts.update(chosen)
+    # The only device of the second owner is in every cohort.
+    assert all(150 < counts[name] < 250 for name in devices[owners - 1 : size])

@@ -1,7 +1,6 @@
 ---
 coordinator_settings:
   rounds:
-    start_when: 5
     deadline: 600.0
     expires: 900.0
 # With PostgreSQL:

@@ -111,6 +111,8 @@ async def test_start_that_violates_the_policy_is_rejected(world: World, north: S
         assert (await world.ask(Command.ROUND_CHECK, aggregation={"mode": mode})).error == "below_policy"
     answer = await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 20})
     assert answer.error == ""
+    assert "a version needs minimum_cohort = 20" in answer.result["waiting_for"]
+    await world.join(ScriptedGateway(world.fleet, "south", [f"s-{number}" for number in range(20)]))
     assert world.plan()[0].policy == 7
     assert north.name == "north"
 
@@ -172,3 +174,10 @@ async def test_override_that_switches_the_mode_keeps_the_settings_that_both_mode
     answer = await world.ask(Command.ROUND_CHECK, aggregation={"mode": "plain", "minimum_cohort": 3})
     assert "use aggregation.minimum_cohort with mode = 'secure'" in answer.detail
     await world.close()
+
+
+@pytest.mark.usefixtures("north")
+async def test_long_deadline_needs_no_other_setting(world: World) -> None:
+    await world.ask(Command.ROUND_START, deadline=3 * 86_400)
+    plan = world.plan()[0]
+    assert (plan.deadline - plan.opened, plan.expires - plan.deadline) == (3 * 86_400_000, 300_000)

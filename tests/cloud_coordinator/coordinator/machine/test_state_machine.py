@@ -300,8 +300,12 @@ def test_an_absent_gateway_that_comes_back_is_awaited() -> None:
 def test_absent_gateway_is_awaited_if_needed_for_quorum() -> None:
     driver = Driver(machine(quorum_minimum=2))
     driver.open("a", "b")
-    assert rounds_until_expiry(driver, "a", rounds=5) == [1, 2, 3, 4, 5]
-    driver.tick(60_000)
+    for pause in (1, 600, 1_800, 3_600, 3_600):
+        driver.feed(proposal("a", "x"), reveal("a", 1))
+        assert driver.machine.awaited == {"b"}
+        driver.tick(900_000)
+        assert driver.machine.next_round == driver.now + 1000 * pause, "rounds that run out of time back off"
+        driver.tick(1000 * pause)
     driver.feed(proposal("a", "x"), reveal("a", 1), proposal("b", "y"))
     assert events.StartStep(driver.machine.last_round) in driver.feed(reveal("b", 1))
 
@@ -581,3 +585,11 @@ def test_failed_reveal_completes_its_gateway_with_no_contributors() -> None:
     assert [type(each) for each in done] == [events.StorePartialSum, events.SendRevealReceipt]
     done = driver.feed(reveal("b", 2))
     assert any(isinstance(each, events.StoreAbort) for each in done)
+
+
+def test_round_opens_with_one_ready_device_if_enough_others_may_return() -> None:
+    driver = Driver(machine(quorum_minimum=5))
+    for ready, lost, state in ((0, 9, State.WAITING), (1, 1, State.WAITING), (1, 2, State.COLLECTING)):
+        driver.feed(replace(fleet("a", devices=ready), resting=2, lost=lost))
+        driver.tick(1_000)
+        assert driver.state() is state

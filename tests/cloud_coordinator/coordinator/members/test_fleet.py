@@ -101,7 +101,7 @@ def test_site_below_minimum_cohort_counts_no_selected_devices() -> None:
     fleet = with_devices(ready=10)
     counts = {fleet.selects(plan, digest(bytes([number]))) for number in range(100)}
     assert 0 in counts
-    assert min(counts - {0}) == 5
+    assert min(counts - {0}) == 6, "a cohort and a spare device"
 
 
 @pytest.mark.parametrize(

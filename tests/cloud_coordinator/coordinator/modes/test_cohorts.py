@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Mode, Presence, ShortSite
 
+DAY = 86_400_000
 SECURE = round_config(mode=Mode.SECURE, minimum_cohort=5)
 NORTH = tuple(DeviceSummary(id=f"d-{number}", site="north", state=MemberState.READY) for number in range(1, 6))
 DEVICE_COUNT = DeviceCount(site="north", level=0, devices=5, ready=5, sleeping=0, lost=0)
@@ -30,7 +31,7 @@ def fleet_of(
 
 
 def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
-    return ShortSiteFinder().find(fleet, round_config(**settings), quarantined=frozenset(quarantined))
+    return ShortSiteFinder().find(fleet, round_config(**settings), quarantined=frozenset(quarantined), now=DAY)
 
 
 def test_site_with_enough_devices_is_not_reported() -> None:
@@ -52,7 +53,7 @@ def test_plain_mode_reports_no_site_below_cohort() -> None:
     [
         ({"state": MemberState.LOST}, "lost"),
         ({"state": MemberState.NOT_READY, "problem": "data_unfit"}, "not_ready"),
-        ({"state": MemberState.SLEEPING}, "sleeping"),
+        ({"state": MemberState.RESTING, "problem": "paused", "since": DAY}, "resting"),
         ({"labels": {"ward": "4"}}, "labels"),
     ],
 )
@@ -82,9 +83,9 @@ def test_enough_sleeping_devices_keep_a_site_from_being_reported() -> None:
     assert find(fleet_of(*NORTH[:3], *asleep)) == ()
 
 
-def test_site_is_reported_if_fraction_selects_too_few_devices() -> None:
-    (short,) = find(fleet_of(*NORTH), fraction=0.5)
-    assert (short.devices, short.reasons) == (2, {"not_selected": 3})
+def test_site_is_not_reported_for_a_small_fraction_or_for_devices_that_left_recently() -> None:
+    assert find(fleet_of(*NORTH), fraction=0.5) == ()
+    assert find(fleet_of(*(replace(each, state=MemberState.LOST) for each in NORTH)), deadline=86_400) == ()
 
 
 def test_too_few_owners_are_reported_once_owners_are_known() -> None:
@@ -108,11 +109,11 @@ def test_sites_with_quarantined_devices_are_listed_first() -> None:
 
 def test_result_follows_quarantine_config_and_fleet_changes() -> None:
     cohorts, fleet, nobody = ShortSiteFinder(), fleet_of(*NORTH), frozenset[str]()
-    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
-    assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}))
-    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
-    assert cohorts.find(fleet, round_config(minimum_cohort=6), quarantined=nobody)
+    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+    assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}), now=DAY)
+    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+    assert cohorts.find(fleet, round_config(minimum_cohort=6), quarantined=nobody, now=DAY)
     fleet.update_devices("g", DeviceList(devices=NORTH[1:]))
-    assert cohorts.find(fleet, SECURE, quarantined=nobody)
+    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY)
     fleet.expel("g")
-    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
+    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.coordinator_harness import World, round_config
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
@@ -14,6 +16,7 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire.envelope import FIELDS_SIZE, MessageKind
 from fleetfed.shared.wire.messages import Commit
+from fleetfed.shared.wire.selection import is_selected, site_limit
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open, _revoke
 
@@ -137,3 +140,18 @@ async def test_second_device_with_the_same_message_id_is_excluded(round_: Open) 
     commit = await round_.propose(round_.north)
     assert len(commit.members) == 2 * 16
     assert reasons(commit) == ["duplicate"]
+
+
+async def test_secure_round_excludes_devices_beyond_their_sites_limit(tmp_path: Path) -> None:
+    world = World(tmp_path, rounds=round_config(weight_cap=50, fraction=0.05))
+    sites = [ScriptedGateway(world.fleet, f"s{site}", [f"d-{site}-{each}" for each in range(10)]) for site in range(8)]
+    await world.join(*sites)
+    plan, plan_hash, ring = world.plan()
+    site = min(sites, key=lambda each: site_limit(plan, plan_hash, each.name))
+    limit = site_limit(plan, plan_hash, site.name)
+    headers = [each.message.header.encode() for each in site.train(plan, plan_hash, ring)]
+    await world.deliver(site.name, Verb.PROPOSE, site.propose(plan, plan_hash, headers))
+    (exchange,) = world.store.exchanges(plan.round)
+    beyond = sum(not is_selected(plan_hash, name, limit) for name in site.devices)
+    assert exchange.excluded["not_selected"] == beyond > 0
+    await world.close()

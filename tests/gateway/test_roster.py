@@ -1,0 +1,42 @@
+"""A gateway remembers its devices across restarts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fleetfed.gateway.members import Members
+from fleetfed.gateway.roster import KEPT, RosterFile
+from fleetfed.shared.wire.messages import MemberState, Presence
+from fleetfed.shared.wire.topics import MemberKind
+
+
+def say(members: Members, name: str, state: MemberState) -> None:
+    presence = Presence(state=state, session=1, serial=ord(name), labels={"ward": "3"})
+    members.take_presence(MemberKind.DEVICE, name, presence, now=1)
+
+
+def restored(path: Path) -> dict[str, tuple[MemberState, int, dict[str, str]]]:
+    RosterFile(path, members := Members(), now=1)
+    return {name: (each.state, each.presence.serial, each.presence.labels) for name, each in members.devices()}
+
+
+def test_roster_is_written_only_when_the_membership_changes(tmp_path: Path) -> None:
+    roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
+    for name in "abc":
+        say(members, name, MemberState.READY)
+    roster.save(1)
+    path.unlink()
+    say(members, "a", MemberState.LOST)
+    roster.save(2)
+    assert not path.exists()
+    say(members, "b", MemberState.DISCONNECTED)
+    members.revoke(frozenset({ord("c")}))
+    roster.save(2)
+    assert restored(path) == {"a": (MemberState.LOST, ord("a"), {"ward": "3"})}
+    roster.save(1 + KEPT)
+    assert restored(path) == {}
+
+
+def test_corrupt_roster_is_ignored(tmp_path: Path) -> None:
+    (path := tmp_path / "roster.bin").write_bytes(bytes(50))
+    assert restored(path) == {}
