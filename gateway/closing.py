@@ -10,6 +10,8 @@ from fleetfed.shared.wire.messages import TRAINING_MARGIN, Plan
 
 EMPTY_SITE_WAIT: Final = 2_000
 """Milliseconds for which a round stays open at a site without members, so that they can still connect."""
+READING_WAIT: Final = 120_000
+"""Milliseconds that a device gets for reading its examples. The limit keeps a hung sensor from holding up the round."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -28,6 +30,7 @@ class SiteProgress:
         shortfall: further updates that a masked sum needs.
         awaited: devices that were ready or asleep in this round, and have not answered.
         delayed: those of them that are asleep or in a long transfer.
+        reading: those of them whose training started late because they had to read their examples.
         away: devices that are lost or resting, and may return.
         occasional: those of them that returned from their last long absence within one deadline.
         absent: devices that are not awaited because they missed the last rounds.
@@ -45,6 +48,7 @@ class SiteProgress:
     shortfall: int = 0
     awaited: int = 0
     delayed: int = 0
+    reading: int = 0
     away: int = 0
     occasional: int = 0
     absent: int = 0
@@ -66,6 +70,7 @@ def closes_at(plan: Plan, site: SiteProgress) -> int:
     if site.over:
         return 0
     quorum, allowed, started = plan.quorum, answer_time(plan), max(site.opened, site.started)
+    started += READING_WAIT if site.reading else 0
     answered, coming = site.updates + site.declines, site.awaited + site.away
     expected = answered + site.awaited + site.occasional
     below_share = _part(quorum.share, answered + coming) - site.updates

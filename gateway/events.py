@@ -74,7 +74,7 @@ class MemberChanged:
     kind: MemberKind
     member: str
     state: MemberState | None
-    transferring: bool = False
+    transfer: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

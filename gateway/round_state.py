@@ -32,7 +32,7 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import MessageId, SignedHeader
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import READING_DATA, MemberState
 from fleetfed.shared.wire.selection import check_invited, is_invited
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension, model_hash
@@ -143,6 +143,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.expected_gateways = self._participants[MemberKind.GATEWAY].expected
         self._devices = self._participants[MemberKind.DEVICE]
         self._empty_site = not present and not self._participants[MemberKind.GATEWAY]
+        self._reading: set[str] = set()
         self._delayed = self._devices.awaited.intersection(delayed)
         away = away or {}
         self._away = set(filter(self._selected, away.keys() - self.expected))
@@ -271,7 +272,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _record_answer(self, device: str, now: int) -> None:
         self._devices.record_answer(device, now)
-        for devices in (self._delayed, self._away, self._occasional):
+        for devices in (self._delayed, self._reading, self._away, self._occasional):
             devices.discard(device)
         if self._shortfall:
             self._shortfall = self._count_shortfall()
@@ -366,7 +367,10 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._occasional.discard(name)
         if not awaited or state is MemberState.LOST:
             self._delayed.discard(name)
-        elif state is MemberState.SLEEPING or event.transferring:
+            self._reading.discard(name)
+        elif event.transfer == READING_DATA:
+            self._reading.add(name)
+        elif state is MemberState.SLEEPING or event.transfer:
             self._delayed.add(name)
 
     def _selected(self, device: str) -> bool:
@@ -409,6 +413,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             shortfall=self._shortfall,
             awaited=len(devices.awaited),
             delayed=len(self._delayed),
+            reading=len(self._reading),
             away=len(self._away),
             occasional=len(self._occasional),
             absent=len(devices.absent),

@@ -534,8 +534,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 self._schedule_device_count(now)
                 self.listing.schedule(now)
                 state = self.members.state(kind, member)
-                transferring = presence is not None and bool(presence.transfer)
-                changed = ev.MemberChanged(kind=kind, member=member, state=state, transferring=transferring)
+                transfer = presence.transfer if presence else ""
+                changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
                 return [*told, *self._to_round(changed, now)]
 
     def _send_devices(self, now: int) -> list[ev.Instruction]:

@@ -30,6 +30,7 @@ TABLE: dict[str, tuple[dict[str, Any], int]] = {
     "the quorum needs no occasional device": ({"updates": 8, "away": 2, "occasional": 2}, NOW),
     "a quorum has a straggler": ({"updates": 8, "awaited": 2}, TRAINED),
     "a straggler started late": ({"updates": 8, "awaited": 2, "started": 100_000}, 112_000),
+    "a straggler reads its data": ({"updates": 8, "awaited": 2, "reading": 1}, TRAINED + 120_000),
     "a straggler started too late": ({"updates": 8, "awaited": 2, "started": DEADLINE - 1}, DEADLINE),
     "a straggler has no time limit": ({"seconds": 0, "updates": 8, "awaited": 2, "last_answer": 4_000}, 7_000),
     "half are overdue": ({"updates": 5, "awaited": 5}, OVERDUE),

@@ -154,10 +154,23 @@ def test_a_device_in_a_long_transfer_is_not_overdue_until_it_is_lost(make: Make)
     plan = changed_plan(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
     machine = make("a", "b", plan=plan)
     machine.handle(update("a"), T0)
-    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.READY, transferring=True), T0)
+    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.READY, transfer="upload"), T0)
     assert machine.next_deadline() == plan.deadline
     machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.LOST), T0)
     assert machine.next_deadline() == T0 + 4_800
+
+
+def test_quorum_waits_longer_for_a_device_that_reads_its_data_until_it_answers(make: Make) -> None:
+    plan = changed_plan(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.3))
+    machine = make("a", "b", "c", plan=plan)
+    machine.handle(update("a"), T0)
+    for transfer in ("reading", ""):
+        machine.handle(
+            ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.READY, transfer=transfer), T0
+        )
+        assert machine.next_deadline() == min(T0 + 122_400, plan.deadline)
+    machine.handle(update("b"), T0)
+    assert machine.next_deadline() == T0 + 2_400
 
 
 def masked_plan(seconds: float, **secure: Any) -> Plan:
