@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import random
 from collections import Counter
@@ -82,6 +83,7 @@ class _RoutineWorld(World):
         # Status files and periodic checks would otherwise take most of the time.
         self._stack.enter_context(mock.patch.object(runtime, "_LOOK", HOUR / 1000))
         self._stack.enter_context(mock.patch.object(health, "EVERY", HOUR / 1000))
+        self._stack.enter_context(mock.patch.object(runtime, "watch_log", lambda *_: asyncio.Event().wait()))
         # The ledger knows only the fleets of `setting`.
         self._stack.enter_context(mock.patch.object(self.ledger, "unmasking"))
         fleet, root, outside = self.fleet, self.root, (self.loop, self.network)
