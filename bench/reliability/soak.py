@@ -1,10 +1,8 @@
 """What a fleet grows by over many rounds: memory of every process, and bytes on its disk.
 
-Devices train the digits model on a few examples each, so that a round lasts a fraction of a second. The first third of
-the rounds fills caches and rings; growth is counted over the rest. The limit beside each figure keeps a year of hourly
-rounds (8,760) within 7 MB of memory and 100 MB on disk. A device gains up to 2 kB of
-memory per round at first, probably because Python's free lists of tuples fill. It levels off after about 2,000 rounds,
-so a run of 1,000 rounds exceeds the limit. A device's child is its training process.
+Devices train the digits model on a few examples each, so that a round lasts a fraction of a second. The first quarter
+of the rounds fills caches and rings; growth is counted over the rest. The limit beside each figure keeps a year of
+hourly rounds (8,760) within 7 MB of memory and 100 MB on disk. A device's child is its training process.
 
     python -m bench.reliability.soak
 """
@@ -44,20 +42,20 @@ class Series:
     values: list[int] = field(default_factory=list)
 
     def growth(self) -> float:
-        """Return bytes per round over the last two thirds, by least squares."""
-        start = len(self.rounds) // 3
+        """Return bytes per round after the first quarter, by least squares."""
+        start = len(self.rounds) // 4
         slope: float = np.polyfit(self.rounds[start:], self.values[start:], 1)[0]
         return slope
 
     def lasting_growth(self) -> float:
-        """Return bytes per round over the last two thirds that were never given back, less their largest step.
+        """Return bytes per round after the first quarter that were never given back, less their largest step.
 
         A device that happens to train holds more for a moment, so a reading counts as far as none after it is lower;
         the last two have too few after them. One step is no leak: Python's table of interned strings, which `pathlib`
         fills with the names of files, grows once, by 1 to 2 MB.
         """
         floor = np.minimum.accumulate(self.values[::-1])[::-1]
-        window = slice(len(self.rounds) // 3, -2)
+        window = slice(len(self.rounds) // 4, -2)
         rounds, steps = np.diff(self.rounds[window]), np.diff(floor[window])
         largest = steps.argmax()
         return float(np.delete(steps, largest).sum() / np.delete(rounds, largest).sum())
@@ -123,7 +121,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
             )
             layout.write_roles(directory, tree, settings, port=port)
             await fleet.start_roles()
-            every, last = max(1, rounds // 30), 0
+            every, last = max(1, rounds // 40), 0
             async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
                 async for status in client.watch():
                     if status.round >= last + every:
@@ -140,7 +138,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3000)
+    parser.add_argument("--rounds", type=int, default=2000)
     parser.add_argument("--devices", type=int, default=5)
     parser.add_argument("--mode", choices=("plain", "secure"), default="secure")
     parser.add_argument("--json", action="store_true")
@@ -153,16 +151,16 @@ def main() -> int:
     if options.json:
         print(json.dumps({name: {"rounds": s.rounds, "bytes": s.values} for name, s in rows.items()}))
         return 0
-    print(f"{'':<24}{'at a third':>12}{'at the end':>12}{'per round':>12}{'limit':>10}")
+    print(f"{'':<23}{'at a quarter':>13}{'at the end':>12}{'per round':>12}{'limit':>10}")
     too_much = False
     for name, series in rows.items():
         is_memory = name.endswith("memory")
         limit = _MEMORY if is_memory else _DISK
         growth = series.lasting_growth() if is_memory else series.growth()
         too_much |= growth > limit
-        third = series.values[len(series.values) // 3]
+        early = series.values[len(series.values) // 4]
         print(
-            f"{name:<24}{third / 1e6:>9.2f} MB{series.values[-1] / 1e6:>9.2f} MB{growth:>10.0f} B{limit:>8.0f} B"
+            f"{name:<24}{early / 1e6:>9.2f} MB{series.values[-1] / 1e6:>9.2f} MB{growth:>10.0f} B{limit:>8.0f} B"
             + ("  too much" if growth > limit else "")
         )
     return int(too_much)

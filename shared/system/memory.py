@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import itertools
 import os
 import resource
 import sys
@@ -25,6 +26,9 @@ _MADV_DONTNEED: Final = 4
 
 _WORTH_TRIMMING: Final = 250_000
 """Parameters of a model from which on `trim`, which takes 20 ms, frees enough memory to be worth it."""
+_TRIM_EVERY: Final = 50
+"""Calls of `trim` per collection for a smaller model. Without any, Python's free lists grow by 2 kB per round."""
+_calls = itertools.count(1)
 
 
 def peak_mb() -> float:
@@ -89,9 +93,9 @@ def trim(parameters: int = _WORTH_TRIMMING) -> None:
     loads those that are needed again from its cache.
 
     Args:
-        parameters: the size of the model that was in memory. For a small one, this does nothing.
+        parameters: the size of the model that was in memory. For a small one, most calls do nothing.
     """
-    if parameters < _WORTH_TRIMMING or not _saving.is_set():
+    if (parameters < _WORTH_TRIMMING and next(_calls) % _TRIM_EVERY) or not _saving.is_set():
         return
     gc.collect()
     malloc_trim = _libc("malloc_trim")
