@@ -36,7 +36,7 @@ x-broker: &broker
   pids_limit: 32
   ulimits: {nofile: 16384}
   depends_on: {keys: {condition: service_completed_successfully}}
-  healthcheck: &often {interval: 2s, timeout: 3s, retries: 15}
+  healthcheck: &often {interval: 2s, timeout: 3s, retries: 15, start_period: 5m}
 
 x-gateway: &gateway
   <<: *service
