@@ -83,7 +83,7 @@ class _RoutineWorld(World):
         # Status files and periodic checks would otherwise take most of the time.
         self._stack.enter_context(mock.patch.object(runtime, "_LOOK", HOUR / 1000))
         self._stack.enter_context(mock.patch.object(health, "EVERY", HOUR / 1000))
-        self._stack.enter_context(mock.patch.object(runtime, "watch_log", lambda *_: asyncio.Event().wait()))
+        self._stack.enter_context(mock.patch.object(runtime, "watch_log", _never))
         # The ledger knows only the fleets of `setting`.
         self._stack.enter_context(mock.patch.object(self.ledger, "unmasking"))
         fleet, root, outside = self.fleet, self.root, (self.loop, self.network)
@@ -188,3 +188,7 @@ def live(
             world.run_until(midnight + DAY)
             world.count(day)
     return world.report
+
+
+async def _never(*_: object) -> None:
+    await asyncio.Event().wait()
