@@ -17,7 +17,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.simulation.routine import DAY, HOUR, always, live, vehicle, window
+from tests.simulation.routine import DAY, HOUR, Routine, always, live, vehicle, window
 
 
 def main() -> int:
@@ -27,7 +27,11 @@ def main() -> int:
     parser.add_argument("--deadline", type=float, default=(DAY - HOUR) / 1000, help="in seconds")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    sites = {"factory": [always] * 8, "vehicles": [vehicle] * 30, "shops": [window(22)] * 4 + [window(7)] * 4}
+    sites: dict[str, list[Routine]] = {
+        "factory": [always] * 8,
+        "vehicles": [vehicle] * 30,
+        "shops": [window(22)] * 4 + [window(7)] * 4,
+    }
     report = live(sites, days=options.days, seed=options.seed, deadline=options.deadline)
     print(f"rounds: {report.rounds}; longest training time in a plan: {report.seconds:.0f} s")
     print("site      days counted  trainings  counted  fewest per device")
