@@ -41,7 +41,7 @@ def fleetfed(directory, *arguments):
 
 
 class Killer(display.Screen):
-    """Kills a device of the running fleet, and interrupts the program after its restart or an aborted round."""
+    """Kills a device of the running fleet, and interrupts the program after its restart or a site's exclusion."""
 
     def __init__(self, device: Path) -> None:
         self.said = io.StringIO()
@@ -52,7 +52,7 @@ class Killer(display.Screen):
         super().say(text)
         if "keeps running" in text:
             os.kill(json.loads((self._device / "state" / "status.json").read_text())["pid"], signal.SIGKILL)
-        elif "restarting it" in text or "was aborted" in text:
+        elif "restarting it" in text or "so it is excluded" in text:
             os.kill(os.getpid(), signal.SIGINT)
 
 
@@ -90,7 +90,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     (attic / "data.npz").unlink()
     assert run(["quickstart", "--rounds", "1"]) == EXIT_INTERRUPTED
     assert "attic is not ready: " in screen.said.getvalue()
-    assert "a site had fewer updates than minimum_cohort" in screen.said.getvalue()
+    assert "of the 3 devices that secure aggregation needs" in screen.said.getvalue()
 
 
 @pytest.mark.slow
