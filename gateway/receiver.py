@@ -475,7 +475,7 @@ class GatewayReceiver:
                 self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
                 self._plan(payload)
-                if (number := parse_header(payload).fields.round) == self._machine.last_round:
+                if (number := parse_header(split_fraction(payload)[0]).fields.round) == self._machine.last_round:
                     self._held.keep_plan(payload)
                 elif number < self._machine.last_round:
                     self._held.offer()
