@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -85,10 +86,12 @@ async def test_real_fleet_and_simulation_produce_identical_models(
         assert row["missing"] == simulated.history[-1]["missing"] == {}
         # The hint comes from the gateway's list of devices, which follows their presence with a delay.
         await eventually(lambda: fleet.request("fleet.devices", state="ready")["matched"] == 3)
-        too_few = fleet.fit(1, mode="secure", minimum_cohort=4, stop=bool).history[0]
-        assert "a site had fewer updates than minimum_cohort" in too_few["reason"]
+        too_few = asyncio.create_task(asyncio.to_thread(fleet.fit, 1, mode="secure", minimum_cohort=4))
+        await local.until(lambda status: status.state == "waiting" and status.below_cohort)
+        await local.ask(Command.ROUND_PAUSE)
+        assert not (await too_few).history, "no round opens for a site below its cohort"
         assert "`fleetfed round start --minimum-cohort 3`" in capsys.readouterr().out
-        enough = too_few["round"] + 2
+        enough = row["round"] + 2
         real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > enough)
         assert fleet.status()["state"] == "paused"
     state = local.directory.role(layout.COORDINATOR) / "state"
