@@ -402,7 +402,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 (ready if each.state is MemberState.READY else others)[name] = (
                     name if each.owner is None else each.owner
                 )
-        # A site that fills the sum by itself has its cohort.
+        # A site with more devices than the sum can hold already has its cohort.
         crowded = plan is not event.plan and not below
         own = room if crowded else site_fraction(plan, event.hash, self.site, ready=ready, others=others)
         signed, above, _ = split_fraction(event.raw)

@@ -13,7 +13,7 @@ from fleetfed.shared.system.files import write_atomic
 
 
 class UsedExamples:
-    """The fingerprints of the examples in the last counted update, and in each later one whose result is open.
+    """The fingerprints of the examples in the last counted update, and in each later one whose result is pending.
 
     Which of them apply follows from the durable answers, so a power cut at any moment changes nothing.
 
@@ -31,7 +31,7 @@ class UsedExamples:
     def settle(self, answers: Iterable[Answer]) -> Fingerprints:
         """Apply the results of all known answers; return the examples that are not new.
 
-        These include the examples of an accepted update whose result is open. They would start another round otherwise.
+        These include the examples of an accepted update whose result is pending. Otherwise they would start a round.
         """
         by_round = {each.round: each for each in answers}
         counted = max((each.round for each in by_round.values() if each.version and self._has(each.round)), default=0)
