@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import operator_option
+from fleetfed.cli.options import operator_is_named, operator_option
 from fleetfed.shared.audit.check import check_anchor, read_logs
 from fleetfed.shared.audit.log import LOG, AuditEntry, AuditReport
 from fleetfed.shared.errors import ConfigError
@@ -99,7 +99,7 @@ def audit(
 
     LOG is the configuration file of a coordinator or an enrollment service. It can also be a copy of audit.jsonl, with
     audit.head in the same directory; the signer of a copy is not checked. The defaults are ./coordinator.toml and
-    ./enroll/enroll.toml, if they exist.
+    ./enroll/enroll.toml, if they exist and no operator.toml is named.
 
     The exit code is 1 if a log was tampered with. Breaks that the service recorded before --since are ignored.
     """
@@ -113,6 +113,8 @@ def audit(
             and text.lower() in " ".join(map(str, _cells(entry)[1:])).lower()
         )
 
+    if not logs and not operator_is_named():
+        logs = tuple(path for path in _DEFAULTS if path.exists())
     reports: dict[Path, AuditReport] = {}
     with tempfile.TemporaryDirectory() as copy:
         for path, identity in (_download(operator, Path(copy)) if operator and not logs else _find(logs)).items():
@@ -165,10 +167,9 @@ def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:
     return {directory / LOG: Identity.load(OperatorConfig.load(operator).identity)}
 
 
-def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:
+def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
     """Return the current logs, each with the identity of its service, if that is known."""
     found: dict[Path, Identity | None] = {}
-    paths = named or tuple(path for path in _DEFAULTS if path.exists())
     if not paths:
         raise ConfigError(
             "this directory contains neither coordinator.toml nor enroll/. Specify a configuration file or a log."

@@ -17,6 +17,7 @@ from fleetfed.broker.render import acl_warnings, render
 from fleetfed.cli import output
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.shared.control.operator_file import SEARCH_ORDER, operator_file
 from fleetfed.shared.system.logs import FORMATS, configure_logging
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -203,9 +204,8 @@ def render_(
     "-c",
     "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
-    required=True,
-    envvar="FLEETFED_CONFIG",
-    help="Configuration file of a device, gateway, coordinator or operator.",
+    callback=lambda _context, _option, given: operator_file(given),
+    help=f"Configuration file of a device, gateway, coordinator or operator.  [default: {SEARCH_ORDER}]",
 )
 @click.option(
     "--take-over", is_flag=True, help="Run the check even if the member is running. This disconnects the member."

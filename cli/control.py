@@ -12,6 +12,7 @@ import click
 
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.shared.control.commands import Operation
+from fleetfed.shared.control.operator_file import SEARCH_ORDER, operator_file
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -38,10 +39,8 @@ def control_options(function: F) -> F:
         "--config",
         "-c",
         type=click.Path(path_type=Path, dir_okay=False),
-        default=Path("operator.toml"),
-        show_default=True,
-        envvar="FLEETFED_CONFIG",
-        help="Path of operator.toml, which specifies your identity and the broker.  [env: FLEETFED_CONFIG]",
+        callback=lambda _context, _option, given: operator_file(given),
+        help=f"Path of operator.toml, which specifies your identity and the broker.  [default: {SEARCH_ORDER}]",
     )(function)
 
 

@@ -12,6 +12,7 @@ from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.control.operator_file import find_operator_file
 from fleetfed.shared.system.files import write_atomic
 
 
@@ -54,7 +55,7 @@ async def _run(config: Path, timeout: float, *, port: int, read_only: bool, open
             write_atomic(save, page.saved_copy(view, now=unix_ms()).encode())
             print(f"Saved a snapshot of the dashboard to {save}. It contains device and site names.", flush=True)
             return
-        named = "" if config == Path("operator.toml") else str(config)
+        named = "" if config == find_operator_file() else str(config)
         async with Dashboard(client, port=port, read_only=read_only, config=named) as served:
             print(f"The dashboard is at {served.address}\nPress Ctrl-C to stop it. The rounds continue.", flush=True)
             if open_:

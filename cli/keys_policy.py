@@ -11,7 +11,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.keys_trust import dir_option, finish, key_option, open_owners
-from fleetfed.cli.options import operator_option
+from fleetfed.cli.options import coordinator_optional, operator_of_fleet, operator_option
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.policy import with_model, with_settings
@@ -110,12 +110,10 @@ def _sign(
     keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[str], operator: Path | None, as_json: bool
 ) -> int:
     """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
-    from fleetfed.sdk.client.control import OperatorConfig
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
 
-    if operator is not None:
-        # A wrong --config must not leave a new policy behind.
-        OperatorConfig.load(operator).load_identity()
+    # A wrong --config must not leave a new policy behind.
+    operator, published = operator_of_fleet(operator, keyring.fleet), False
     signers, staged = [SigningKey.open(name) for name in keys], owners.next_policy
     rightful, before = tuf.keys_of(owners.root.signed, tuf.Targets.type), owners.policy
     for path, key in zip(keys, signers, strict=True):
@@ -129,8 +127,10 @@ def _sign(
     if operator is not None and not missing:
         # If the coordinator cannot be reached, it finds the policy in its identity directory.
         provision_identities(keyring, owners, keyring.members)
-        deliver_bundle(operator, owners.bundle())
-    published, changed = operator is not None and not missing, is_new or owners.policy != before
+        with coordinator_optional():
+            deliver_bundle(operator, owners.bundle())
+            published = True
+    changed = is_new or owners.policy != before
     return finish(
         keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed
     )

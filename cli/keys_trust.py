@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import directory_option, operator_option
+from fleetfed.cli.options import coordinator_optional, directory_option, operator_of_fleet, operator_option
 from fleetfed.cloud_coordinator.authority.keys import signing
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import (
@@ -250,7 +250,7 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
 @click.command(
     epilog=output.example("fleetfed keys publish --config operator.toml", "fleetfed keys publish --file b.bin")
 )
-@operator_option("the metadata is sent to the coordinator", search=True)
+@operator_option("the metadata is sent to the coordinator")
 @click.option(
     "--file",
     "out",
@@ -277,7 +277,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
             f"Wrote {out}. Copy it to the coordinator's identity directory."
         )
         return 0
-    if operator is None:
+    if (operator := operator_of_fleet(operator, keyring.fleet)) is None:
         raise ConfigError("specify --config operator.toml or --file FILE")
     status = _ask(operator, bundle, keyring)
     if as_json:
@@ -296,12 +296,15 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
 def status(operator: Path | None, directory: Path, as_json: bool) -> int:
     """Show all keys, metadata versions and expiry dates.
 
-    With --config, the command also shows the metadata that the coordinator publishes. The exit code is 1 if action is
-    needed soon.
+    With an operator.toml, the command also shows the metadata that the coordinator publishes. The exit code is 1 if
+    action is needed soon.
     """
     keyring, owners = open_owners(directory)
     now = unix_ms()
-    live = None if operator is None else _trust_of(operator)
+    live = None
+    if operator := operator_of_fleet(operator, keyring.fleet):
+        with coordinator_optional():
+            live = _trust_of(operator)
     found = list_status(owners, keyring, live, now=now)
     bad = any(row.warning for row in found)
     if as_json:

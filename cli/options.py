@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+
+from fleetfed.shared.control.errors import NoAnswerError
+from fleetfed.shared.control.operator_file import SEARCH_ORDER, VARIABLE, find_operator_file
+from fleetfed.shared.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -23,23 +28,58 @@ def directory_option(default: str, text: str) -> Callable[[F], F]:
     )
 
 
-def operator_option(purpose: str, *, search: bool = False) -> Callable[[F], F]:
+def operator_option(purpose: str) -> Callable[[F], F]:
     """Return the option ``--config`` for commands that also work without the coordinator.
 
     Args:
-        purpose: what the command does with the coordinator, after "If specified,".
-        search: whether ``operator.toml`` in the working directory is the default, if it exists.
+        purpose: what the command does with the coordinator, after "If there is one,".
     """
-    here = Path("operator.toml")
     return click.option(
         "--config",
         "-c",
         "operator",
         type=click.Path(path_type=Path, dir_okay=False),
-        envvar="FLEETFED_CONFIG",
-        callback=lambda _context, _option, given: given or (here if search and here.is_file() else None),
-        help=f"Path of operator.toml. If specified{' or in this directory' if search else ''}, {purpose}.",
+        envvar=VARIABLE,
+        callback=lambda _context, _option, given: find_operator_file(given),
+        help=f"Path of operator.toml. If there is one, {purpose}.  [default: {SEARCH_ORDER}]",
     )
+
+
+def operator_is_named() -> bool:
+    """Return whether the user named the file of `operator_option`, instead of leaving it to the search."""
+    context = click.get_current_context(silent=True)
+    return context is None or context.get_parameter_source("operator") is not click.core.ParameterSource.DEFAULT
+
+
+def operator_of_fleet(operator: Path | None, fleet: str) -> Path | None:
+    """Return ``operator``, or None if the search found the file of another fleet than that of the command's keys.
+
+    Raises:
+        ConfigError: The file or its identity is invalid, or the user named the file of another fleet.
+    """
+    if operator is None:
+        return None
+    from fleetfed.sdk.client.control import OperatorConfig
+
+    found = OperatorConfig.load(operator).load_identity().certificate.fleet
+    if found == fleet:
+        return operator
+    problem = f"{operator} is for the fleet {found}, but the keys are for {fleet}"
+    if operator_is_named():
+        raise ConfigError(f"{problem}. Check --config and --dir.")
+    click.echo(f"{problem}, so the coordinator is not contacted.", err=True)
+    return None
+
+
+@contextmanager
+def coordinator_optional() -> Iterator[None]:
+    """Continue after the block if the coordinator does not answer, unless `operator_is_named`."""
+    try:
+        yield
+    except NoAnswerError as error:
+        if operator_is_named():
+            raise
+        click.echo(f"Continuing without the coordinator: {error}", err=True)
 
 
 def reject_partitioning(data: str) -> None:

@@ -44,7 +44,7 @@ class Fleet:
     """An operator's client for a running fleet. Each call opens its own connection, so there is nothing to close.
 
     Args:
-        config: The path of ``operator.toml``, or its content.
+        config: The path of ``operator.toml``, or its content. By default, it is found as by `OperatorConfig.load`.
         task: The task to control, in a fleet that trains several models.
         timeout: The seconds to wait for the broker, and for each response from the coordinator.
 
@@ -55,12 +55,12 @@ class Fleet:
 
     def __init__(
         self,
-        config: str | Path | OperatorConfig = "operator.toml",
+        config: str | Path | OperatorConfig | None = None,
         *,
         task: str | None = None,
         timeout: float = DEFAULT_TIMEOUT,
     ) -> None:
-        loaded = config if isinstance(config, OperatorConfig) else OperatorConfig.load(Path(config))
+        loaded = config if isinstance(config, OperatorConfig) else OperatorConfig.load(config)
         self._config = dataclasses.replace(loaded, task=task or loaded.task)
         self._timeout = timeout
 

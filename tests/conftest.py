@@ -6,6 +6,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,18 @@ _DEAR = (
     "device/agent/test_crashes.py",
 )
 """What takes most of the time."""
+
+
+def _empty_user_config() -> Iterator[None]:
+    """Hide the developer's ``operator.toml`` and that of any other test, which commands would find and use."""
+    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        patch.delenv("FLEETFED_CONFIG", raising=False)
+        patch.setenv("XDG_CONFIG_HOME", directory)
+        yield
+
+
+user_config_of_fixtures = pytest.fixture(_empty_user_config, scope="session", autouse=True, name="shared_user_config")
+user_config_of_test = pytest.fixture(_empty_user_config, autouse=True, name="user_config")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -76,7 +76,7 @@ def run_command(arguments: Sequence[str] | None = None) -> int:
 _dir_option = directory_option(
     "enroll", "Directory of the service. It holds the key that signs device certificates, so keep it private."
 )
-_operator_option = operator_option("the result is sent to the coordinator immediately", search=True)
+_operator_option = operator_option("the result is sent to the coordinator immediately")
 
 
 def open_enroller(directory: Path) -> closing[Enroller]:

@@ -3,7 +3,7 @@
 The command line, the dashboard and the demo use this client; `docs/reference/control.md` describes the protocol for
 others. Example::
 
-    async with ControlClient(OperatorConfig.load(Path("operator.toml"))) as client:
+    async with ControlClient(OperatorConfig.load()) as client:
         summary = await client.ask(StartRounds(settings={"rounds": 20}))
 
 Several processes may use one operator's identity at the same time. Each has its own connection and client id.
@@ -27,6 +27,7 @@ from fleetfed.shared import config
 from fleetfed.shared.clock import format_duration, unix_ms
 from fleetfed.shared.control.commands import Operation
 from fleetfed.shared.control.errors import CLOCK, NoAnswerError, RejectedError
+from fleetfed.shared.control.operator_file import operator_file
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
@@ -86,13 +87,13 @@ class OperatorConfig:
         return identity if self.task == tasks.DEFAULT else replace(identity, task=self.task)
 
     @classmethod
-    def load(cls, path: Path) -> OperatorConfig:
-        """Read the file.
+    def load(cls, path: str | Path | None = None) -> OperatorConfig:
+        """Read ``path``, or else ``$FLEETFED_CONFIG``, ``./operator.toml`` or ``~/.config/fleetfed/operator.toml``.
 
         Raises:
-            ConfigError: the file is invalid. The message names the key and the fix.
+            ConfigError: the file is missing or invalid. The message names the key and the fix.
         """
-        return config.load(cls, path)
+        return config.load(cls, operator_file(path))
 
     def connection(self, client_id: str) -> ConnectionConfig:
         """Return the settings of a connection to the coordinator's broker."""

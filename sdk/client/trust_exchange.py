@@ -40,7 +40,10 @@ def deliver_list(operator: Path | None, signed: bytes, *, again: str) -> tuple[b
         RejectedError: the coordinator rejected it.
     """
     if operator is None:
-        return False, f"The list was not sent, because --config was not given. To send it, run: {again}"
+        return (
+            False,
+            f"The list was not sent, because the fleet's operator.toml was not found. To send it, run: {again}",
+        )
     path = operator
 
     async def send() -> None:

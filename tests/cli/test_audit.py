@@ -98,6 +98,7 @@ def test_missing_audit_log_or_config_is_reported(settings: Path, capsys: pytest.
     assert run(["audit"]) == 1
     assert "the log was deleted" in capsys.readouterr().err
     settings.unlink()
+    settings.with_name("operator.toml").unlink()
     assert run(["audit"]) == 2
     assert "Specify a configuration file" in capsys.readouterr().err
 

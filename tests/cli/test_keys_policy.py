@@ -12,6 +12,7 @@ from fleetfed_testing.small_models import write_model
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
+from fleetfed.shared.control.operator_file import user_operator_file
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Mode
 
@@ -122,3 +123,16 @@ def test_argument_that_is_neither_file_nor_assignment_is_rejected(
 ) -> None:
     code, answer = call(capsys, "keys", "policy", "set", "same_work", "--dir", keys)
     assert (code, "Specify a policy file or NAME=VALUE" in answer["detail"]) == (2, True)
+
+
+def test_the_users_configuration_for_another_fleet_is_not_used(
+    keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, other = user_operator_file(), str(tmp_path / "other")
+    file.parent.mkdir()
+    file.write_text(f'identity = "{keys}/identities/operator"\n[broker]\nhost = "localhost"\n')
+    assert run(["keys", "init", "--fleet", "other", "--dir", other]) == 0
+    change = ["keys", "policy", "set", "minimum_cohort=9", "--dir", other]
+    assert run([*change, "--config", str(file)]) == 2
+    assert run(change) == 0
+    assert "the keys are for other, so the coordinator is not contacted" in capsys.readouterr().err

@@ -22,7 +22,7 @@ def command(directory: Path, operator: Path | None) -> None:
     ("arguments", "variable", "printed"),
     [([], None, "keys None"), (["--dir", "new"], "a.toml", "new a.toml"), (["-c", "b.toml"], "a.toml", "keys b.toml")],
 )
-def test_a_coordinator_is_asked_only_if_the_option_or_the_environment_names_one(
+def test_the_option_takes_precedence_over_the_environment(
     arguments: list[str], variable: str | None, printed: str
 ) -> None:
     assert CliRunner().invoke(command, arguments, env={"FLEETFED_CONFIG": variable}).output.strip() == printed
