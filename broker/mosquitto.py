@@ -42,7 +42,7 @@ def probe(program: str | None = None) -> tuple[int, int, int]:
     program = program or find_mosquitto()
     if program is None:
         raise ConfigError(
-            "Mosquitto is not installed, but --host and --broker mosquitto need it; install the `mosquitto` package"
+            "Mosquitto is not installed, but a broker for other machines needs it; install the `mosquitto` package"
         )
     # `mosquitto -h` exits with 3 in some versions and 0 in others, so only its text counts.
     result = subprocess.run([program, "-h"], capture_output=True, text=True, timeout=10, check=False)

@@ -18,27 +18,43 @@ from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import TextFormatter
 from fleetfed.shared.version import VERSION
 
-_COMMANDS: Final[dict[str, tuple[str, str]]] = {
-    "quickstart": (".quickstart:quickstart", "Train your own model on your own data in a local fleet."),
-    "demo": (".demo:demo", "Run a complete fleet on this machine and watch it learn."),
-    "simulate": (".simulate:simulate", "Train a model in a fleet of simulated devices."),
-    "bench": (".bench:bench", "Reproduce a paper's experiments in a simulated fleet."),
-    "coordinator": (".coordinator:coordinator", "Set up and run the coordinator."),
-    "dashboard": (".dashboard:dashboard", "Open the fleet dashboard in a browser."),
-    "round": (".round:round_", "Start, stop and watch rounds."),
-    "task": (".task:task", "Train several models in one fleet."),
-    "data": (".data:data", "Describe the devices' data without collecting it."),
-    "model": (".model:model", "Build, publish and roll back models."),
-    "release": (".release:release", "Control which model version applications use."),
-    "report": (".report:report", "Report the costs and accuracy gains of rounds."),
-    "track": (".track:track", "Mirror rounds and releases into MLflow."),
-    "fleet": (".fleet:fleet", "Inspect gateways and devices, and exclude devices."),
-    "privacy": (".privacy:privacy", "Plan and explain differential privacy."),
-    "keys": (".keys:keys", "Issue, list and revoke identities."),
-    "audit": (".audit:audit", "Show and verify the audit log."),
-    "broker": (".broker:broker", "Run the embedded broker, or configure an external one."),
+_SECTIONS: Final = {
+    "Try": {
+        "demo": (".demo:demo", "Run a complete fleet on this machine and watch it learn."),
+        "quickstart": (".quickstart:quickstart", "Train your own model on your own data in a local fleet."),
+        "simulate": (".simulate:simulate", "Train a model in a fleet of simulated devices."),
+        "bench": (".bench:bench", "Reproduce a paper's experiments in a simulated fleet."),
+    },
+    "Set up": {
+        "init": (".init:init", "Create a fleet, and print what to run on each server."),
+        "invite": (".invite:invite", "Invite a device, a site's gateway or an operator."),
+        "join": (".app:join", "Make this machine a member, with an invitation."),
+        "members": (".members:members", "List every identity, connected or not."),
+        "move": (".members:move", "Move devices to another site."),
+        "revoke": (".members:revoke", "Remove members, or cancel invitations."),
+    },
+    "Train": {
+        "model": (".model:model", "Build, publish and roll back models."),
+        "data": (".data:data", "Describe the devices' data without collecting it."),
+        "round": (".round:round_", "Start, stop and watch rounds."),
+        "release": (".release:release", "Control which model version applications use."),
+        "task": (".task:task", "Train several models in one fleet."),
+        "privacy": (".privacy:privacy", "Plan and explain differential privacy."),
+        "report": (".report:report", "Report the costs and accuracy gains of rounds."),
+        "track": (".track:track", "Mirror rounds and releases into MLflow."),
+    },
+    "Operate": {
+        "dashboard": (".dashboard:dashboard", "Open the fleet dashboard in a browser."),
+        "fleet": (".fleet:fleet", "Inspect gateways and devices, and exclude devices."),
+        "audit": (".audit:audit", "Show and verify the audit log."),
+        "keys": (".keys:keys", "Manage the fleet's keys and policy."),
+        "coordinator": (".coordinator:coordinator", "Run, back up and restore the coordinator."),
+        "enroller": (".enroller:enroller_", "Run and maintain the hub's enrollment service."),
+        "broker": (".broker:broker", "Run the embedded broker, or configure an external one."),
+    },
 }
-"""Command to (module, description), so that `fleetfed --help` imports none of them."""
+"""Each command's module and description, so that `fleetfed --help` imports none of them."""
+_COMMANDS: Final = {name: command for section in _SECTIONS.values() for name, command in section.items()}
 
 
 class _Groups(click.Group):
@@ -59,14 +75,30 @@ class _Groups(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
+        width = max(map(len, _COMMANDS))
+        for title, commands in _SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in commands.items()])
+
+
+@click.command(
+    add_help_option=False,
+    context_settings={"ignore_unknown_options": True},
+    epilog=output.example("fleetfed join hub.invitation"),
+)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[INVITATION]")
+def join(arguments: tuple[str, ...]) -> int:
+    """Make this machine a member of a fleet. `fleetfed join --help` lists the options."""
+    from fleetfed.cli.join import command
+
+    return command.main(arguments)
 
 
 @click.command(
     cls=_Groups,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog=output.example("fleetfed demo --devices 10 --gateways 2")
+    + "\n\nTo add a device, run `fleetfed invite device` here, and the line that it prints on the device."
     + "\n\nExit codes: 0 success, 1 failure, 2 invalid option or configuration, 3 corrupt store, 4 no answer, 5 "
     "rejected.",
 )
@@ -85,11 +117,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 @console.exit_quietly
-def run(arguments: Sequence[str] | None = None, *, command: click.Command = cli, program: str = "fleetfed") -> int:
+def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command line; return the exit code."""
     stdout = sys.stdout
     try:
-        result = command.main(args=arguments, prog_name=program, standalone_mode=False)
+        result = cli.main(args=arguments, prog_name="fleetfed", standalone_mode=False)
     except click.exceptions.Exit as error:
         return error.exit_code
     except click.ClickException as error:
@@ -110,20 +142,20 @@ def run(arguments: Sequence[str] | None = None, *, command: click.Command = cli,
         raise
     except FleetFedError as error:
         label, code = output.classify(error)
-        return _failed(program, label, str(error), code, arguments)
+        return _failed(label, str(error), code, arguments)
     except OSError as error:
         remedy = disk_remedy(error, Path())
         if remedy:
-            return _failed(program, "storage", f"{error.filename or '.'}: {remedy}", output.EXIT_STORAGE, arguments)
+            return _failed("storage", f"{error.filename or '.'}: {remedy}", output.EXIT_STORAGE, arguments)
         # An unavailable port or a missing permission: the message has the file and the cause, and a traceback adds
         # nothing.
-        return _failed(program, "os_error", str(error), output.EXIT_FAILED, arguments)
+        return _failed("os_error", str(error), output.EXIT_FAILED, arguments)
     return result if isinstance(result, int) else 0
 
 
-def _failed(program: str, label: str, detail: str, code: int, arguments: Sequence[str] | None) -> int:
+def _failed(label: str, detail: str, code: int, arguments: Sequence[str] | None) -> int:
     if output.json_wanted(arguments):
         output.print_json({"error": label, "detail": detail})
     else:
-        console.print_error(program, detail)
+        console.print_error("fleetfed", detail)
     return code

@@ -35,6 +35,11 @@ def control_options(function: F) -> F:
         show_default=True,
         help="Seconds to wait for the broker, and then for the coordinator.",
     )(function)
+    return config_option(function)
+
+
+def config_option(function: F) -> F:
+    """Add the option ``--config`` to a command that needs an operator."""
     return click.option(
         "--config",
         "-c",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, connected, control_options, operator_config
-from fleetfed.cli.options import directory_option
+from fleetfed.cli.options import key_directory_option
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
@@ -266,27 +267,27 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 
 @fleet.command(epilog=output.example("fleetfed fleet withdraw d-07"))
 @click.argument("device")
-@click.option(
-    "--revoke/--no-revoke", default=None, help="Also revoke the device.  [default: ask, if --dir has issued it]"
-)
-@directory_option("keys", "Key directory, for revoking the device.")
+@click.option("--revoke/--no-revoke", default=None, help="Also revoke the device.  [default: ask]")
+@key_directory_option
 @control_options
 @output.json_option
 def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, timeout: float, as_json: bool) -> int:
     """Delete DEVICE's record, and name the last model version without its updates.
 
-    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory or the
-    enrollment service. No round may be open.
+    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory or a
+    hub. No round may be open.
     """
-    from fleetfed.cli.keys import revoke_members
+    from fleetfed.cli.members import revoke_members
 
-    keyring = _issuer(device, directory) if revoke else None
+    keyring = _issuer(device, directory, config) if revoke else None
     result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
     if not as_json:
         _show_withdrawals(result, operator_config(config).task)
         if revoke is None and sys.stdin.isatty():
-            keyring = _offer_revocation(device, directory)
-    revocation = None if keyring is None else revoke_members(keyring, [device], config)
+            with suppress(ConfigError):
+                keyring = _issuer(device, directory, config)
+                revoke = click.confirm(f"Revoke {device} now? This cannot be undone.")
+    revocation = revoke_members(keyring, [device], config) if revoke else None
     code = revocation.exit_code if revocation else 0
     unquarantine = f"fleetfed fleet unquarantine {device} --config {config}"
     if as_json:
@@ -300,32 +301,22 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
             print(f"Check the id. If it is wrong, run `fleetfed fleet unquarantine {device}`, and do not revoke it.")
         console.print_lines(
             f"{device} is quarantined, but not revoked. To revoke it, run:",
-            f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
+            f"  fleetfed revoke {device} --config {config}",
             f"  {unquarantine}",
         )
     return code
 
 
-def _issuer(device: str, directory: Path) -> Keyring:
-    """Open a key directory; raise `ConfigError` unless it can revoke the device."""
-    from fleetfed.cli.keys_trust import open_owners
+def _issuer(device: str, directory: Path, config: Path) -> Keyring | None:
+    """Return the key directory that can revoke a device, or None for the hub. Raise `ConfigError` if neither can."""
+    from fleetfed.cli.members import find_keyring
 
-    keyring, _ = open_owners(directory)
-    if not any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members):
-        raise ConfigError(
-            f"{directory} has no valid identity of a device {device}. If it enrolled, omit --revoke, and then run "
-            f"`fleetfed-enroll revoke {device}`."
-        )
-    return keyring
-
-
-def _offer_revocation(device: str, directory: Path) -> Keyring | None:
-    """Return the key directory if it can revoke the device, and the operator agrees."""
-    try:
-        keyring = _issuer(device, directory)
-    except ConfigError:
-        return None
-    return keyring if click.confirm(f"Revoke {device} now? This cannot be undone.") else None
+    keyring = find_keyring(directory, config)
+    if keyring and any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members):
+        return keyring
+    if not operator_config(config).hub:
+        raise ConfigError(f"{directory} has no valid identity of a device {device}. Check --dir, or omit --revoke.")
+    return None
 
 
 def _show_withdrawals(result: Withdrawals, own_task: str) -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.keys_trust import dir_option, finish, key_option, open_owners
-from fleetfed.cli.options import coordinator_optional, operator_of_fleet, operator_option
+from fleetfed.cli.keys_trust import finish, key_option, open_owners
+from fleetfed.cli.options import coordinator_optional, key_directory_option, operator_of_fleet, operator_option
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.policy import with_model, with_settings
@@ -30,7 +30,7 @@ def policy() -> None:
 
 
 @policy.command(epilog=output.example("fleetfed keys policy show"))
-@dir_option
+@key_directory_option
 @output.json_option
 def show(directory: Path, as_json: bool) -> None:
     """Print the active policy exactly as the owners signed it."""
@@ -57,7 +57,7 @@ _publish_option = operator_option("the policy is published as soon as it has eno
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE... | FILE")
 @key_option
 @_publish_option
-@dir_option
+@key_directory_option
 @output.json_option
 def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> int:
     """Change policy settings, or replace the policy with FILE.
@@ -82,7 +82,7 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
 @click.argument("models", nargs=-1, required=True, metavar="FILE...", type=click.Path(path_type=Path, dir_okay=False))
 @key_option
 @_publish_option
-@dir_option
+@key_directory_option
 @output.json_option
 def allow_model(
     models: tuple[Path, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool

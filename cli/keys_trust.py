@@ -10,7 +10,12 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import coordinator_optional, directory_option, operator_of_fleet, operator_option
+from fleetfed.cli.options import (
+    coordinator_optional,
+    key_directory_option,
+    operator_of_fleet,
+    operator_option,
+)
 from fleetfed.cloud_coordinator.authority.keys import signing
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import (
@@ -35,7 +40,6 @@ from fleetfed.shared.trust.keys import SigningKey
 
 _COLUMNS = ("role", "version", "keys", "signatures", "expires", "days>", "what to do")
 
-dir_option = directory_option("keys", "Key directory. It holds the fleet's authority, so never copy it to a device.")
 key_option = click.option(
     "--key",
     "keys",
@@ -63,6 +67,15 @@ def open_owners(directory: Path) -> tuple[Keyring, Owners]:
     """
     keyring = Keyring.load(directory)
     return keyring, owners_of(keyring)
+
+
+def print_missing(missing: Sequence[MissingSignatures]) -> None:
+    """Print which signatures are missing before the fleet learns of a change."""
+    for each in missing:
+        print(
+            f"Not active yet: {each.role} needs {each.needs} more of these keys to sign: {', '.join(each.by)}. Run "
+            "`fleetfed keys sign`."
+        )
 
 
 def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> int:
@@ -111,7 +124,7 @@ def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures
 )
 @click.option("--discard", is_flag=True, help="Delete the staged metadata.")
 @key_option
-@dir_option
+@key_directory_option
 @output.json_option
 def sign(
     out: Path | None,
@@ -172,7 +185,7 @@ def sign(
 @click.argument("role", type=click.Choice(OFFLINE), required=False)
 @click.option("--days", type=click.IntRange(1, 3650), help=f"Validity in days.  [default: {METADATA_DAYS}]")
 @key_option
-@dir_option
+@key_directory_option
 @output.json_option
 def renew(role: str | None, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
     """Renew the root and targets metadata, or only one of them.
@@ -195,7 +208,7 @@ def renew(role: str | None, days: int | None, keys: tuple[str, ...], directory: 
 @click.option("--new-key", metavar="FILE|URI", help="Use this existing key instead of generating one. Needs --replace.")
 @passphrase_option
 @key_option
-@dir_option
+@key_directory_option
 @output.json_option
 def rotate(
     role: str,
@@ -211,7 +224,7 @@ def rotate(
     This creates new root metadata, which must be signed by a threshold of both the old and the new keys.
 
     To replace a coordinator's key, add the new key with `fleetfed keys issue ID --role coordinator`. Then remove the
-    old key with `fleetfed keys revoke`.
+    old key with `fleetfed revoke`.
     """
     keyring, owners = open_owners(directory)
     signers = [SigningKey.open(name) for name in keys]
@@ -257,10 +270,10 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the metadata to this file instead of sending it.",
 )
-@dir_option
+@key_directory_option
 @output.json_option
 def publish(operator: Path | None, out: Path | None, directory: Path, as_json: bool) -> int:
-    """Send the active trust metadata to the running coordinator.
+    """Send the active trust metadata to the coordinator, and the list of members to the hub.
 
     The coordinator timestamps the metadata and publishes it to the fleet. If the coordinator is unreachable, copy the
     file to trust/bundle.bin in its identity directory and restart it.
@@ -279,7 +292,14 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         return 0
     if (operator := operator_of_fleet(operator, keyring.fleet)) is None:
         raise ConfigError("specify --config operator.toml or --file FILE")
-    status = _ask(operator, bundle, keyring)
+    from fleetfed.sdk.client.hub import Hub
+
+    try:
+        # The hub comes first, because its broker may not admit a new coordinator yet.
+        if hub := Hub.find(operator):
+            hub.update(keyring)
+    finally:
+        status = _ask(operator, bundle, keyring)
     if as_json:
         output.print_json(status)
     else:
@@ -291,7 +311,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
 
 @click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --config operator.toml --json"))
 @operator_option("the coordinator is queried too")
-@dir_option
+@key_directory_option
 @output.json_option
 def status(operator: Path | None, directory: Path, as_json: bool) -> int:
     """Show all keys, metadata versions and expiry dates.

@@ -1,9 +1,10 @@
-"""Options that commands of `fleetfed` and `fleetfed-enroll` share."""
+"""Options that several commands share."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import reduce, wraps
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,6 +27,24 @@ def directory_option(default: str, text: str) -> Callable[[F], F]:
         show_default=True,
         help=text,
     )
+
+
+def key_directory_option(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the option ``--dir`` for the key directory, whose default depends on the command's ``--config``."""
+
+    @wraps(function)
+    def run(*, directory: Path | None, **options: Any) -> Any:
+        operator = find_operator_file(options.get("operator") or options.get("config"))
+        places = [Path("keys"), *([operator.with_name("keys")] if operator else [])]
+        return function(directory=directory or next(filter(Path.exists, places), places[0]), **options)
+
+    text = "Key directory, with the fleet's authority.  [default: ./keys, or keys beside operator.toml]"
+    return click.option("--dir", "directory", type=click.Path(path_type=Path, file_okay=False), help=text)(run)
+
+
+def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return a decorator that adds these options to a command, in this order."""
+    return lambda function: reduce(lambda inner, option: option(inner), reversed(options), function)
 
 
 def operator_option(purpose: str) -> Callable[[F], F]:

@@ -30,12 +30,13 @@ Command = Callable[[argparse.Namespace], int]
 """Runs a command and returns the exit code."""
 
 _EXAMPLE: Final = """example:
+  sudo fleetfed join INVITATION --data /srv/data.npz    # sets up a new device
   fleetfed-device check --config device.toml
   fleetfed-device run --config device.toml
   fleetfed-device status --config device.toml --healthy
 
 device.toml:
-  identity = "identity"            # directory from `fleetfed keys issue`
+  identity = "identity"            # directory from `fleetfed join`
   state = "state"                  # must persist across restarts
   [broker]
   host = "broker.example.org"
@@ -43,14 +44,6 @@ device.toml:
   path = "data.npz"                # arrays x and y; also accepts CSV and IDX files
 """
 
-_ENROLL: Final = """examples:
-  fleetfed-device enroll --url https://enroll.example.org:8443 --ca ca.pem --identity identity --token ward-3.xxxxx-…
-  fleetfed-device enroll --identity identity --token - --request d.request      # offline, step 1: on the device
-  fleetfed-enroll sign d.request --out d.answer                                 # step 2: at the enrollment service
-  fleetfed-device enroll --identity identity --response d.answer                # step 3: on the device
-
-The private keys are generated on the device and never leave it.
-It is safe to repeat the command until it succeeds."""
 _RENEW: Final = """examples:
   fleetfed-device renew --identity identity                   # for a timer; renews only when it is due
   fleetfed-device renew --identity identity --request d.request
@@ -172,47 +165,26 @@ def _parser() -> argparse.ArgumentParser:
         command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
     for command in (check, status):
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
-    enroll = add("enroll", _enroll, "generate keys and obtain a certificate with a one-time token", _ENROLL)
-    enroll.add_argument("--token", help="one-time enrollment token, or - to read it from standard input")
-    enroll.add_argument("--url", help="URL of the enrollment service, as https://HOST:PORT")
-    enroll.add_argument(
-        "--ca", type=Path, metavar="FILE", help="the fleet's CA certificate, used to verify the service"
-    )
-    enroll.add_argument(
-        "--hardware",
-        default="",
-        help="hardware identifier, such as a serial number (default: a hash of /etc/machine-id)",
-    )
-    enroll.add_argument("--tpm", action="store_true", help="seal the signing key to this machine's TPM 2.0")
-    add("tpm", _tpm, "print the TPM's public identity, to request a token", "example: fleetfed-device tpm > d-7.tpm")
+    add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
     renew = add("renew", _renew, "renew the device certificate", _RENEW)
     renew.add_argument("--force", action="store_true", help="renew even if the renewal is not due yet")
-    for command in (enroll, renew):
-        command.add_argument("--identity", type=Path, required=True, metavar="DIR", help="the identity directory")
-        command.add_argument(
-            "--request", type=Path, metavar="FILE", help="write the request to this file instead of sending it"
-        )
-        command.add_argument("--response", type=Path, metavar="FILE", help="read the service's response from this file")
-        command.add_argument(
-            "--proxy",
-            default="",
-            metavar="URL",
-            help="proxy to connect through, as http://[USER@]HOST:PORT or socks5://[USER@]HOST:PORT",
-        )
-        command.add_argument(
-            "--proxy-password-file", type=Path, metavar="FILE", help="file that contains the proxy password"
-        )
+    renew.add_argument("--identity", type=Path, required=True, metavar="DIR", help="the identity directory")
+    renew.add_argument(
+        "--request", type=Path, metavar="FILE", help="write the request to this file instead of sending it"
+    )
+    renew.add_argument("--response", type=Path, metavar="FILE", help="read the service's response from this file")
+    renew.add_argument(
+        "--proxy",
+        default="",
+        metavar="URL",
+        help="proxy to connect through, as http://[USER@]HOST:PORT or socks5://[USER@]HOST:PORT",
+    )
+    renew.add_argument("--proxy-password-file", type=Path, metavar="FILE", help="file that contains the proxy password")
     return parser
 
 
-def _enroll(options: argparse.Namespace) -> int:
-    # Each command imports its own modules, so that a running device does not hold the others in memory.
-    from fleetfed.device.enrollment.commands import enroll_device
-
-    return enroll_device(options)
-
-
 def _tpm(_: argparse.Namespace) -> int:
+    # Each command imports its own modules, so that a running device does not hold the others in memory.
     from fleetfed.shared.keystore import tpm
 
     print(tpm.describe(), end="")
@@ -252,9 +224,8 @@ def _run(options: argparse.Namespace) -> int:
 
     # The order matters: a fork must not inherit keys.
     with open_trainers(config, options.config[0].parent, fork=True) as trainers:
-        identity = _load_identity(config)
-        set_log_identity(identity.certificate.id, identity.certificate.site)
-        DeviceProcess(once=options.once, wait=options.wait).run(config, identity, trainers)
+        process = DeviceProcess(once=options.once, wait=options.wait)
+        process.run_at_any_site(options.config[0], trainers, on_start=set_log_identity)
     return 0
 
 

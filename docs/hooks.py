@@ -7,13 +7,11 @@ import inspect
 import click
 
 from fleetfed.cli.app import cli
-from fleetfed.cli.enroll.commands import cli as enroll
 
 
 def on_pre_build(**_: object) -> None:
     """Prepare the commands before mkdocs-click reads them."""
-    for program in (cli, enroll):
-        _move_epilogs(program)
+    _move_epilogs(cli)
 
 
 def _move_epilogs(command: click.Command) -> None:

@@ -543,7 +543,7 @@ class Gateway(Service):
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
         if self.trust.status(self.clock())["stale"]:
-            return "the trust metadata has expired, so every plan is rejected. Ask the owners to sign it again"
+            return "the trust metadata has expired or has not arrived from the coordinator, so every plan is rejected"
         if self.certificate.serial in self._verifier.revocations.serials:
             return "this gateway's own certificate was revoked: issue a new identity"
         return ""

@@ -20,18 +20,17 @@ from fleetfed.shared.schema import SchemaError, UnknownKeyError
 T = TypeVar("T")
 
 
-def load(cls: type[T], path: Path, *, defaults: Mapping[str, Any] | None = None) -> T:
+def load(cls: type[T], path: Path) -> T:
     """Read a TOML file as ``cls``; relative paths in it are resolved from the file's directory.
 
     Args:
         cls: a dataclass.
         path: the file to read.
-        defaults: values for settings that ``cls`` requires and the file does not have.
 
     Raises:
         ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
-    return build(cls, {**(defaults or {}), **read(path)}, where=str(path), base=path.parent)
+    return build(cls, read(path), where=str(path), base=path.parent)
 
 
 def read(path: Path) -> dict[str, Any]:

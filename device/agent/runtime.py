@@ -290,7 +290,7 @@ class DeviceRuntime:
         self._announce_rest()
         make_thread(partial(decoded.sweep, self._config, self._ended), name="sweep").start()
         self._session.start()
-        self._check_issuer()
+        self._check_certificate()
         self._shared.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
         _log.info("%s of site %s, %s", self._id, self._topics.site, model)
@@ -431,11 +431,16 @@ class DeviceRuntime:
             # A stale clock may hide that the certificate has expired.
             self._shared.renewal.doubt()
 
-    def _check_issuer(self) -> None:
-        if not self._trust.trusts_issuer:
+    def _check_certificate(self) -> None:
+        # The hub also revokes the certificate of a device that it moves to another site.
+        if not self._trust.trusts_issuer or self._receiver.is_revoked:
             self._shared.renewal.doubt()
 
     def _on_renewed(self, identity: Identity) -> None:
+        if identity.certificate.site != self._receiver.certificate.site:
+            _log.info("moving to the site %s", identity.certificate.site)
+            self.request_stop()
+            return
         self._trust.issuer = identity.issuer_key
         self._answers.sign_as(replace(identity, task=self._store.task))
         for holder in (self._presence, self._receiver, self._clock):
@@ -493,7 +498,7 @@ class DeviceRuntime:
 
     def _on_trust_changes(self, changes: set[TrustChange]) -> None:
         if TrustChange.STORED in changes:
-            self._check_issuer()
+            self._check_certificate()
             self._status.mark_changed()
         if TrustChange.REVOCATION_OUTDATED in changes:
             self._announcer.announce()

@@ -1,13 +1,11 @@
-"""The commands ``fleetfed-device enroll`` and ``fleetfed-device renew``."""
+"""The command ``fleetfed-device renew``."""
 
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import Final
 
-from fleetfed.device.enrollment.config import EnrollmentConfig
-from fleetfed.device.enrollment.enroll import accept_answer, first_request, renew, renewal_request, send
+from fleetfed.device.enrollment.enroll import accept_answer, renew, renewal_request
 from fleetfed.device.enrollment.renewal import due
 from fleetfed.shared.clock import to_datetime, unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -16,38 +14,13 @@ from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire.enrollment import (
-    Purpose,
-)
 
 _ADVICE: Final = {
-    RejectReason.SPENT_TOKEN: ". Ask the operator for a new token",
-    RejectReason.BAD_TOKEN: ". Ask the operator for a new token",
-    RejectReason.EXPIRED: ". Ask the operator for a new token",
+    RejectReason.SPENT_TOKEN: ". Ask the operator for a new invitation",
+    RejectReason.BAD_TOKEN: ". Ask the operator for a new invitation",
+    RejectReason.EXPIRED: ". Ask the operator for a new invitation",
     RejectReason.REVOKED: ". An operator removed this device from the fleet",
 }
-
-
-def enroll_device(options: argparse.Namespace) -> int:
-    """Generate keys and obtain a certificate; return the exit code."""
-    if options.response is not None:
-        return _accept_file(options)
-    if not options.token:
-        raise ConfigError("--token is required. Ask the operator of the enrollment service for one")
-    if (options.request is None) == (options.url is None):
-        raise ConfigError("pass either --url to enroll online or --request FILE to enroll offline")
-    if options.url is not None and options.ca is None:
-        raise ConfigError("--url requires --ca FILE, the CA certificate used to verify the service")
-    token = sys.stdin.readline() if options.token == "-" else options.token  # noqa: S105 - not a password
-    config = EnrollmentConfig(url=options.url or "", hardware=options.hardware)
-    request = first_request(options.identity, token, config=config, now=unix_ms(), seal=options.tpm)
-    if options.request is not None:
-        return _write_request(options, request)
-    try:
-        answer = send(options.url, Purpose.ENROLL, request, ca=options.ca, via=_proxy(options))
-        return _print_identity(accept_answer(options.identity, answer))
-    except RemoteProtocolError as error:
-        raise _rejected(error) from error
 
 
 def renew_device(options: argparse.Namespace) -> int:
@@ -64,7 +37,7 @@ def renew_device(options: argparse.Namespace) -> int:
     try:
         return _print_identity(renew(options.identity, now=now, via=_proxy(options)))
     except RemoteProtocolError as error:
-        raise _rejected(error) from error
+        raise explain_rejection(error) from error
 
 
 def _proxy(options: argparse.Namespace) -> ProxyConfig:
@@ -73,14 +46,14 @@ def _proxy(options: argparse.Namespace) -> ProxyConfig:
     return options
 
 
-def _rejected(error: RemoteProtocolError) -> ConfigError:
+def explain_rejection(error: RemoteProtocolError) -> ConfigError:
+    """Return the service's rejection with its remedy."""
     return ConfigError(f"the enrollment service rejected the request: {error}{_ADVICE.get(error.reason, '')}")
 
 
 def _write_request(options: argparse.Namespace, request: bytes) -> int:
-    # It may hold the token, and may be on a USB stick, where permissions cannot be changed afterward.
     write_atomic(options.request, request, mode=0o600)
-    print(f"Wrote {options.request}. Copy it to the enrollment service and run `fleetfed-enroll sign` there.")
+    print(f"Wrote {options.request}. Copy it to the hub and run `fleetfed enroller sign` there.")
     return 0
 
 

@@ -20,7 +20,7 @@ class EnrollmentConfig:
 
     Attributes:
         url: URL of the enrollment service; empty if requests and answers are carried as files.
-        hardware: name of the hardware; empty for a hash of the machine's id.
+        hardware: name of the hardware; empty for the result of `hardware_name`.
     """
 
     url: str = ""

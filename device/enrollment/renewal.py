@@ -4,6 +4,7 @@ Rounds do not wait for it. After a failure the thread logs a warning and tries a
 hours; half of the certificate's lifetime is left for that.
 
 A device that has reason to doubt its certificate asks earlier. The service then decides by its own clock.
+Every device also asks once a day, because the gateway that would report a move may be gone.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ import hashlib
 import logging
 import random
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from fleetfed.device.enrollment.config import EnrollmentConfig
+from fleetfed.device.enrollment.config import CONFIG_FILE, EnrollmentConfig
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.system.logs import make_thread
@@ -31,6 +33,7 @@ _FIRST: Final = 60.0
 _RAREST: Final = 6 * 3600.0
 _LOOK: Final = 3600.0
 """Seconds between two checks of the clock, which may be corrected in the meantime."""
+_CHECK_IN: Final = 86_400.0
 _SPREAD: Final = 0.1
 """Part of a certificate's lifetime over which the renewals of devices that were enrolled together are spread."""
 _FINAL: Final = frozenset({RejectReason.REVOKED, RejectReason.NOT_ENROLLED, RejectReason.CLONED_KEY})
@@ -77,6 +80,7 @@ class Renewal:
         self._rng = rng or random.Random()  # noqa: S311 - it spreads load, nothing secret
         self._via = via
         self._ask = ask
+        self._check_in = _CHECK_IN * self._rng.uniform(0.5, 1.0)
         self._failures = 0
         self._stopped = threading.Event()
         self._doubted = threading.Event()
@@ -105,17 +109,23 @@ class Renewal:
         """Renew the certificate if it is due; return the seconds until the next step."""
         # Imported late: a device that was not enrolled does not need it.
         from fleetfed.device.enrollment import enroll
+        from fleetfed.shared.node.hub_client import NotReachedError
 
         try:
             certificate = Identity.load(self._directory).certificate
             now = self._clock()
-            if now < due(certificate) and not self._doubted.is_set():
+            # The file's time is that of the last answer, and survives a power cut.
+            is_recent = abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in
+            if now < due(certificate) and is_recent and not self._doubted.is_set():
                 return min(_LOOK, max(1.0, (due(certificate) - now) / 1000))
             identity = enroll.renew(self._directory, now=now, via=self._via, ask=self._ask)
+            (self._directory / CONFIG_FILE).touch()
         except RemoteProtocolError as error:
-            what = "Enroll the device again" if error.reason in _FINAL else "Ask the operator of the enrollment service"
+            what = (
+                "Run `fleetfed join --replace` with a new invitation" if error.reason in _FINAL else "Ask the operator"
+            )
             return self._failed(f"the service rejected the request: {error}. {what}")
-        except (enroll.NotReachedError, ConfigError, OSError) as error:
+        except (NotReachedError, ConfigError, OSError) as error:
             return self._failed(str(error))
         self._doubted.clear()
         if identity.certificate.serial == certificate.serial:

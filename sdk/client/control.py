@@ -67,11 +67,13 @@ class OperatorConfig:
     Attributes:
         identity: an operator's identity directory.
         broker: the address of the coordinator's broker.
+        hub: the URL of the hub's enrollment service, for inviting, moving and revoking members.
         task: the task that commands are for, in a fleet with several (docs/how-to/tasks.md).
     """
 
     identity: Path
     broker: Endpoint
+    hub: str = ""
     task: str = tasks.DEFAULT
 
     def __post_init__(self) -> None:

@@ -28,21 +28,19 @@ def fetch_list(operator: Path) -> Revocations | None:
         return None
 
 
-def deliver_list(operator: Path | None, signed: bytes, *, again: str) -> tuple[bool, str]:
-    """Send a signed list to the coordinator; return whether it was delivered, and a message for the operator.
+def deliver_list(operator: Path | None, signed: bytes) -> str:
+    """Send a signed list to the coordinator; return why it was not delivered, or an empty string.
 
     Args:
         operator: ``operator.toml``; None to send nothing.
         signed: the list.
-        again: the command that sends it later.
 
     Raises:
         RejectedError: the coordinator rejected it.
     """
     if operator is None:
         return (
-            False,
-            f"The list was not sent, because the fleet's operator.toml was not found. To send it, run: {again}",
+            "The list was not sent, because the fleet's operator.toml was not found. To send it, run: fleetfed revoke"
         )
     path = operator
 
@@ -54,8 +52,8 @@ def deliver_list(operator: Path | None, signed: bytes, *, again: str) -> tuple[b
         asyncio.run(send())
     except NoAnswerError as error:
         # The signed list is on disk, so only its delivery has to be repeated.
-        return False, f"The list was not delivered: {str(error).rstrip('.')}. To try again, run: {again}"
-    return True, "The coordinator has the new list and publishes it to every site."
+        return f"The list was not delivered: {str(error).rstrip('.')}. To try again, run: fleetfed revoke"
+    return ""
 
 
 def deliver_bundle(operator: Path, bundle: bytes) -> None:

@@ -17,7 +17,7 @@ from fleetfed.shared.trust.identity import CERTIFICATE_FILE
 
 _log = logging.getLogger(__name__)
 
-_NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
+NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""
 
 
@@ -76,7 +76,7 @@ def allow_unset_clock(context: ssl.SSLContext, cert: Path) -> None:
         # The fleet's TLS certificates are backdated. The certificate of the same identity has the true date.
         issued.append(claimed_start((cert.parent.parent / CERTIFICATE_FILE).read_bytes()))
     if unix_ms() < max(issued):
-        context.verify_flags |= _NO_CHECK_TIME
+        context.verify_flags |= NO_CHECK_TIME
 
 
 def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:

@@ -26,6 +26,7 @@ from fleetfed.shared.wire.enrollment import (
     EnrollRequest,
 )
 from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, Digest, digest
+from fleetfed.shared.wire.hub import MAX_COMMAND, HubCommand
 
 T = TypeVar("T")
 
@@ -98,6 +99,7 @@ class Seal(Generic[T]):
 
 REQUEST: Final[Seal[EnrollRequest]] = Seal(b"FFQ1", EnrollRequest, MAX_REQUEST)
 ANSWER: Final[Seal[EnrollAnswer]] = Seal(b"FFA1", EnrollAnswer, MAX_ANSWER)
+COMMAND: Final[Seal[HubCommand]] = Seal(b"FFH1", HubCommand, MAX_COMMAND)
 
 
 def enrollment_authority(public_key: bytes) -> Authority:

@@ -155,7 +155,7 @@ def _warning(role: str, left: int) -> str:
     remedy = {
         "root": "run `fleetfed keys renew`",
         "targets": "run `fleetfed keys renew`",
-        "devices": "run `fleetfed-enroll publish` on the enrollment service's machine",
+        "devices": "run `fleetfed enroller publish` on the enrollment service's machine",
     }.get(role, "check that the coordinator is running and that the broker delivers its messages")
     days = (
         f"expires in {left / DAY:.1f} days"

@@ -20,6 +20,8 @@ MAX_REQUEST: Final = 4 * KIB
 """Largest request in bytes; checked before anything is read."""
 MAX_ANSWER: Final = 256 * KIB
 TOKEN_SIZE: Final = 16
+IMAGE_PREFIX: Final = "image:"
+"""Marks a hardware name that all boards from one disk image may share."""
 
 SPENT_ALL: Final = 1 << 32
 """More participations than any plan allows: with it, a ledger admits no round that counts participations."""
@@ -44,7 +46,7 @@ class EnrollRequest:
         owner: person or organization responsible for the device.
         hardware: name of this piece of hardware, such as a serial number or a machine id.
         tls_request: PKCS#10 request (DER) for the key that logs in at the broker.
-        token: secret of the one-time token; empty to renew.
+        token: secret of the invitation's token; empty to renew.
         nonce: random, so that no two requests are equal by accident.
         issued_at: unix milliseconds; 0 from a device without a clock.
     """
@@ -71,7 +73,8 @@ class EnrollAnswer:
         tls_certificate: certificate (PEM) for the login at the broker; its common name is the id.
         tls_authorities: authorities (PEM) that certify the broker and this service.
         spent: participations that the device's privacy ledger begins with.
-        root, bundle: the fleet's trust metadata, for the device to pin.
+        root, bundle: the fleet's trust metadata, for the device to pin; empty in a renewal.
+        broker_host, broker_port: the broker of the device's site. An empty host is the hub, and port 0 is unknown.
     """
 
     request: Bytes32
@@ -84,5 +87,7 @@ class EnrollAnswer:
     tls_certificate: Annotated[bytes, Length(1, 8 * KIB)]
     tls_authorities: Annotated[bytes, Length(1, 32 * KIB)]
     spent: Annotated[int, Range(0, SPENT_ALL)] = 0
-    root: Annotated[bytes, Length(1, MAX_ROOT)]
-    bundle: Annotated[bytes, Length(1, MAX_BUNDLE)]
+    root: Annotated[bytes, Length(0, MAX_ROOT)]
+    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)]
+    broker_host: Annotated[str, Length(0, 253)] = ""
+    broker_port: Annotated[int, Range(0, 65535)] = 0

@@ -84,7 +84,7 @@ def test_revoke_saves_the_list_if_the_coordinator_is_unreachable(
     assert not (keys / "revocations.bin").exists()
     code, answer = call(capsys, "keys", "revoke", "d-1", "--dir", keys, "--config", config)
     assert (code, answer["delivered"]) == (1, False)
-    assert "fleetfed keys revoke --config operator.toml" in answer["detail"]
+    assert "fleetfed revoke --config operator.toml" in answer["detail"]
     assert [row["id"] for row in answer["revoked"]] == ["d-1"]
     assert (keys / "revocations.bin").read_bytes() == Keyring.load(keys).revocations()
 

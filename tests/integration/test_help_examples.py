@@ -35,7 +35,9 @@ ENVIRONMENT = os.environ | {
     "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0",
     "PYTHONUNBUFFERED": "1",
 }
-LONG = re.compile(r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b|^fleetfed-enroll run")
+LONG = re.compile(
+    r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b|^fleetfed enroller run"
+)
 """Commands that pass once they have begun to report."""
 CIRCUMSTANCES = re.compile(
     "|".join(

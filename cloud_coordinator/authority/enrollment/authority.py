@@ -1,12 +1,14 @@
 """The enrollment service's ``authority/`` directory: public files from the offline authority and the owners.
 
-`fleetfed-enroll import` copies it from the key directory.
+The hub's invitation contains them. Commands that change the key directory send them again.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.inventory import render_inventory
@@ -14,6 +16,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, Network
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.shared.clock import DAY
@@ -22,6 +25,8 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.tuf import Targets
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import decode_message
+from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
 
 INVENTORY: Final = "inventory.toml"
@@ -31,25 +36,56 @@ OWNERS: Final = "bundle.bin"
 """The owners' part of the trust metadata."""
 
 
-def import_authority(keyring: Keyring, directory: Path) -> list[Path]:
-    """Copy the public files of the key directory for the service; return their paths.
+def site_inventory(site: str) -> str:
+    """Return the file name of the inventory of a site's broker."""
+    return f"inventory-{site}.toml"
+
+
+def public_files(keyring: Keyring) -> dict[str, bytes]:
+    """Return the files that the service needs from the key directory, by name.
 
     Raises:
         ConfigError: the registry has no coordinator or gateway yet.
     """
-    tls = keyring.directory / "tls"
+    inventory, network = inventory_of(keyring), Network.load(keyring.directory)
+    live = {each.id for each in keyring.members if not each.revoked}
+    brokers = {site: each if each.id in live else replace(each, key="") for site, each in network.brokers.items()}
     found = {
-        INVENTORY: render_inventory(inventory_of(keyring)).encode(),
-        BUNDLE: (tls / f"bundle-{BrokerPort.SITE}.crt").read_bytes(),
+        INVENTORY: render_inventory(inventory).encode(),
+        BUNDLE: (keyring.directory / "tls" / f"bundle-{BrokerPort.SITE}.crt").read_bytes(),
         CRL: keyring.crl_file().read_bytes(),
         OWNERS: owners_of(keyring).bundle(),
+        NETWORK: replace(network, brokers=brokers).to_toml(),
     }
-    signed = keyring.revocations()
-    if signed is not None:
+    for site in brokers:
+        served = [each for each in inventory.sites if network.broker_site(each) == site]
+        text = render_inventory(inventory_of(keyring, sites=served, list_devices=False)) if served else ""
+        found[site_inventory(site)] = text.encode()
+    if (signed := keyring.revocations()) is not None:
         found[REVOCATIONS] = signed
+    return found
+
+
+def import_files(enroller: Enroller, found: Mapping[str, bytes], *, now: int) -> None:
+    """Store the result of `public_files`.
+
+    Raises:
+        ConfigError: a name is invalid, or the files are from an outdated copy of the key directory.
+    """
+    if invalid := [name for name in found if not re.fullmatch(r"\w[\w.-]*", name)]:
+        raise ConfigError(f"{invalid[0]!r} is not the name of a file of the authority")
+    current = None
+    # A corrupt list is replaced.
+    with suppress(ConfigError):
+        current = enroller.imported_revocations(now=now)
+    version = decode_message(Revocations, found[REVOCATIONS])[0].version if REVOCATIONS in found else 0
+    if current is not None and version < current.version:
+        raise ConfigError(
+            f"the hub has the authority's revocation list {current.version}, but this key directory has {version}. "
+            "Use the latest copy of the key directory"
+        )
     for name, data in found.items():
-        write_atomic(directory / name, data)
-    return [directory / name for name in found]
+        write_atomic(enroller.settings.authority / name, data)
 
 
 def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
@@ -68,16 +104,16 @@ def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
     """
     path = enroller.settings.authority / OWNERS
     if not path.exists():
-        raise ConfigError(f"{path} does not exist. Run `fleetfed-enroll import`")
+        raise ConfigError(f"{path} does not exist. Run `fleetfed keys publish`")
     try:
         bundle = codec.decode(TrustBundle, path.read_bytes(), limit=MAX_BUNDLE)
         listed = tuf.keys_of(tuf.parse(Targets, bundle.targets).signed, tuf.DEVICES)
     except RemoteProtocolError as error:
-        raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import` again") from error
+        raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
     if enroller.identity.key.id not in listed:
         raise ConfigError(
             "the trust metadata does not list this service yet. Ask the owners to run `fleetfed keys sign`, then run "
-            "`fleetfed-enroll import`"
+            "`fleetfed keys publish`"
         )
     latest = Directory(revocations=enroller.revocations_version())
     metadata, data = authoring.devices(enroller.next_metadata(now=now), now + days * DAY, latest)

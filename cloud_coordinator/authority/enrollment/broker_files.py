@@ -34,28 +34,44 @@ _PATIENCE: Final = 60
 """Seconds that the command of ``reload`` may take."""
 
 
-def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -> Path:
-    """Replace a broker's files at once and make the broker reload them; return their directory.
+def broker_files(
+    enroller: Enroller, inventory: str, *, now: int, listed: bool = False, topic_prefix: str = ""
+) -> dict[str, bytes]:
+    """Return a broker's files by name.
+
+    Args:
+        enroller: the service.
+        inventory: the name of the broker's inventory among the authority's files.
+        now: unix milliseconds.
+        listed, topic_prefix: as in `BrokerFiles`.
 
     Raises:
-        ConfigError: an imported file is missing or invalid, or the directory cannot be written.
+        ConfigError: an imported file is missing or invalid.
     """
     authority = enroller.settings.authority
     try:
         bundle, crl = (authority / BUNDLE).read_bytes(), (authority / CRL).read_bytes()
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed-enroll import --keys DIR`") from error
+        raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
     try:
         # A broker that loads a corrupt list rejects every client.
         x509.earliest_end(authority / CRL)
     except ValueError as error:
-        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed-enroll import --keys DIR`") from error
-    inventory = _inventory(load_inventory(authority / INVENTORY), enroller, settings)
-    files = {
-        "ca.pem": bundle + enroller.tls_authority,
-        "crl.pem": crl + enroller.crl(now=now),
-        "acl": render_acl(inventory).encode(),
-    }
+        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed keys publish`") from error
+    acl = "# No site of this broker has a gateway, so nobody has access.\n"
+    if not (authority / inventory).exists() or (authority / inventory).stat().st_size:
+        members = _with_enrolled(load_inventory(authority / inventory), enroller, listed)
+        acl = render_acl(dataclasses.replace(members, topic_prefix=topic_prefix))
+    return {"ca.pem": bundle + enroller.tls_authority, "crl.pem": crl + enroller.crl(now=now), "acl": acl.encode()}
+
+
+def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -> Path:
+    """Replace an existing broker's files at once and make it reload them; return their directory.
+
+    Raises:
+        ConfigError: an imported file is missing or invalid, or the directory cannot be written.
+    """
+    files = broker_files(enroller, INVENTORY, now=now, listed=settings.listed, topic_prefix=settings.topic_prefix)
     signed = enroller.revocations()
     if signed is not None:
         files[REVOCATIONS] = signed
@@ -88,8 +104,7 @@ def replace_all(out: Path, files: Mapping[str, bytes]) -> None:
                 _log.warning("cannot delete %s, which is no longer needed: %s", old, error.strerror)
 
 
-def _inventory(base: Inventory, enroller: Enroller, settings: BrokerFiles) -> Inventory:
-    listed = settings.listed
+def _with_enrolled(base: Inventory, enroller: Enroller, listed: bool) -> Inventory:
     members = {name: member for name, member in base.members.items() if listed or member.kind is not MemberKind.DEVICE}
     denied = set(base.denied)
     for device, _ in enroller.devices():
@@ -105,7 +120,7 @@ def _inventory(base: Inventory, enroller: Enroller, settings: BrokerFiles) -> In
         denied.discard(device.id)
         if listed:
             members[device.id] = BrokerMember(MemberKind.DEVICE, device.site)
-    return dataclasses.replace(base, members=members, denied=tuple(denied), topic_prefix=settings.topic_prefix)
+    return dataclasses.replace(base, members=members, denied=tuple(denied))
 
 
 def _reload(command: tuple[str, ...]) -> None:

@@ -61,13 +61,13 @@ class EnrollConfig:
     """All settings in ``enroll.toml``.
 
     Attributes:
-        identity: The identity directory, created by `fleetfed keys issue ID --role enroller --host NAME`.
+        identity: The identity directory, created by `fleetfed join`.
         state: The directory for the device registry, audit log and TLS CA. Back it up.
-        authority: The directory for files from the offline authority. See `fleetfed-enroll import`.
+        authority: The directory for files from the offline authority. `fleetfed keys publish` updates them.
         host: The address to listen on.
         port: The TCP port to listen on.
         days: The lifetime of new certificates, in days. Devices renew halfway through it, or at any time later.
-        broker: Where to write the broker's files. If omitted, none are written.
+        broker: Where to write the files of a broker that `fleetfed join` did not set up.
         limits: The limits on connections and requests.
         monitoring: The metrics endpoint.
         log_format: The log format: ``text``, or ``json`` for one object per line.
@@ -94,6 +94,6 @@ def load(directory: Path) -> EnrollConfig:
     path = directory / SETTINGS
     if not path.exists():
         raise ConfigError(
-            f"{directory} has no enrollment service configuration; create one with `fleetfed-enroll init`"
+            f"{directory} has no enrollment service configuration; check --dir, or run `fleetfed join` on the hub"
         )
     return config.load(EnrollConfig, path)

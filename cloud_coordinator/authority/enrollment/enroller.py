@@ -1,4 +1,4 @@
-"""Issue certificates to devices in exchange for one-time tokens. No sockets; the caller supplies the time.
+"""Issue certificates to devices in exchange for tokens. No sockets; the caller supplies the time.
 
 A request is signed by the key that it is for, and verified before it is parsed. Every action is in the audit log.
 Rejections are only counted, because anybody can cause them.
@@ -11,7 +11,7 @@ import re
 import ssl
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +27,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.store import (
     Token,
     register_error,
 )
+from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     ClientKey,
@@ -34,15 +35,16 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     TlsAuthority,
     read_request,
 )
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog, current_user
+from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates, enrollment
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
+from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import unreadable
-from fleetfed.shared.wire.enrollment import SPENT_ALL, TOKEN_SIZE, EnrollAnswer, EnrollRequest, Purpose
+from fleetfed.shared.wire.enrollment import IMAGE_PREFIX, SPENT_ALL, TOKEN_SIZE, EnrollAnswer, EnrollRequest, Purpose
 from fleetfed.shared.wire.envelope import MessageKind, decode_message, key_id
 from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations
@@ -51,9 +53,10 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
 REVOCATIONS: Final = "revocations.bin"
 _ANSWERS_KEPT: Final = 30 * DAY
-"""For this long, a device that lost an answer can repeat its request."""
+"""For this long, a device that lost an answer can repeat its request, and an expired token is listed."""
 DEVICE_PREFIX: Final = "d-"
 """Prefix of the ids of enrolled devices, so that no token can be made for a gateway's id."""
+_LABEL_PREFIX: Final = "i-"
 _RENEWABLE: Final = 4
 """A certificate is not renewed before a quarter of its lifetime has passed."""
 
@@ -66,6 +69,22 @@ class NewToken:
     token: Token
 
 
+def create_state(settings: EnrollConfig, *, now: int) -> None:
+    """Create the device registry, the audit log and the TLS authority, unless the service has them.
+
+    Raises:
+        ConfigError: the identity is invalid.
+    """
+    state, own = settings.state, Identity.load(settings.identity, role=Role.ENROLLER)
+    if (state / "ca.key").exists():
+        return
+    state.mkdir(parents=True, exist_ok=True, mode=0o700)
+    EnrollmentStore(state / "enroll.sqlite").close()
+    AuditLog(state, own.key, own.encoded_certificate).append(now=now)
+    fleet, name = own.certificate.fleet, own.certificate.id
+    TlsAuthority.create(state / "ca.crt", state / "ca.key", fleet, name, now=now, devices=True)
+
+
 class Enroller:
     """The enrollment service without its network. Its methods may be called from any thread.
 
@@ -73,6 +92,7 @@ class Enroller:
         settings: settings from ``enroll.toml``.
 
     Attributes:
+        server_ca: the CA certificate that the fleet's servers are verified with, PEM.
         rejected: rejected requests by reason, since the start.
         issued: certificates issued since the start.
 
@@ -90,14 +110,14 @@ class Enroller:
         self._authority = TlsAuthority.open(settings.state / "ca.crt", settings.state / "ca.key")
         authorities = settings.identity / TLS_DIRECTORY / "ca.pem"
         try:
-            self._tls_authorities = authorities.read_bytes()
+            self.server_ca = authorities.read_bytes()
         except OSError as error:
             raise unreadable(authorities, error) from error
         self._audit = AuditLog(settings.state, self.identity.key, self.identity.encoded_certificate)
         self._lock = threading.Lock()
         register = settings.state / "enroll.sqlite"
         if not register.exists():
-            raise ConfigError(f"{settings.state} contains no device registry; run `fleetfed-enroll init` first")
+            raise ConfigError(f"{settings.state} contains no device registry; restore it from a backup")
         if not register.stat().st_size:
             # SQLite takes an empty file for a new database.
             raise register_error(ValueError("it is empty"), register)
@@ -112,7 +132,17 @@ class Enroller:
     # --- Tokens -------------------------------------------------------------------------------------------------------
 
     def create_token(
-        self, *, owner: str, site: str, lifetime: int, now: int, device: str = "", spent: int | None = None
+        self,
+        *,
+        owner: str,
+        site: str,
+        lifetime: int,
+        trust: tuple[bytes, bytes],
+        who: str,
+        now: int,
+        device: str = "",
+        uses: int = 1,
+        spent: int | None = None,
     ) -> NewToken:
         """Create a token.
 
@@ -120,8 +150,11 @@ class Enroller:
             owner: person or organization responsible for the device.
             site: site that the device belongs to.
             lifetime: milliseconds until the token expires.
+            trust: the root and the bundle that the device receives.
+            who: the operator, for the audit log.
             now: unix milliseconds.
             device: id of the device; if empty, the id is derived from the device's key.
+            uses: how many devices may enroll with it.
             spent: participations that the device's ledger begins with; None for all of them if the hardware is known.
 
         Raises:
@@ -138,41 +171,35 @@ class Enroller:
             raise ConfigError(f"a device cannot belong to the site {CLOUD_SITE!r}; specify the site of its gateway")
         if device and not device.startswith(DEVICE_PREFIX):
             raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_PREFIX!r}")
+        if device and uses > 1:
+            raise ConfigError("--id names one device, so it cannot be combined with --count")
         secret = os.urandom(TOKEN_SIZE)
         token_hash = enrollment.token_hash(secret)
         token = Token(
             hash=token_hash,
-            label=token_hash[:5].hex(),
+            label=_LABEL_PREFIX + token_hash[:5].hex(),
             owner=owner,
             site=site,
             device=device,
             spent_rounds=spent,
             created=now,
             expires=now + lifetime,
+            trust=pin(*trust).hex(),
+            uses=uses,
         )
         with self._writing():
             if device and self._store.device(id=device) is not None:
                 raise ConfigError(f"{device} has already been enrolled, and IDs are never reused")
             self._store.add(token)
-            self._audit.append(self._deed("token.create", token=token.label, owner=owner, site=site), now=now)
+            self._store.put_fact(f"root {token.trust}", trust[0])
+            self._store.put_fact(f"bundle {token.trust}", trust[1])
+            self._record(who, "token.create", now, token=token.label, owner=owner, site=site, uses=uses)
         return NewToken(enrollment.format_token(owner, secret), token)
 
     def tokens(self) -> list[Token]:
         """Return all tokens, latest first."""
         with self._lock:
             return self._store.tokens()
-
-    def revoke_token(self, *labels: str, now: int) -> None:
-        """Revoke tokens that are not used yet.
-
-        Raises:
-            ConfigError: a label has no such token; nothing has changed.
-        """
-        with self._writing():
-            for label in labels:
-                if not self._store.revoke_token(label, now):
-                    raise ConfigError(f"there is no unused token labeled {label}; see `fleetfed-enroll token list`")
-            self._audit.append(*(self._deed("token.revoke", token=label) for label in labels), now=now)
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
@@ -208,7 +235,6 @@ class Enroller:
         except RemoteProtocolError as error:
             self.rejected[error.reason] += 1
             raise
-        self.issued += 1
         return answer
 
     def _enroll(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
@@ -221,14 +247,17 @@ class Enroller:
                 "this key has already been enrolled, and two devices cannot share a key; generate new keys",
             )
         if self._store.device(id=id_) is not None:
-            raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{id_} is already enrolled; request a new token")
+            raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{id_} is already enrolled; ask for a new invitation")
         hardware = enrollment.hardware_hash(ask.owner, ask.hardware)
-        earlier = self._store.hardware(hardware)
+        # Boards from one image, without serial numbers, cannot be told apart.
+        earlier = [] if token.uses > 1 and ask.hardware.startswith(IMAGE_PREFIX) else self._store.hardware(hardware)
         for each in earlier:
             if not each.revoked:
                 raise RemoteProtocolError(
                     RejectReason.CLONED_KEY,
-                    f"this hardware is already enrolled as {each.id}; if its keys are lost, revoke that device first",
+                    f"this hardware is already enrolled as {each.id}. If this is another board from the same disk "
+                    "image, give it a unique name with --hardware. If the keys were lost, the operator must first run "
+                    f"`fleetfed revoke {each.id}`",
                 )
         # A device that lost its keys may have lost its ledger too, so its spent budget is unknown.
         spent = token.spent_rounds if token.spent_rounds is not None else (SPENT_ALL if earlier else 0)
@@ -243,23 +272,22 @@ class Enroller:
             enrolled=now,
         )
         self._store.add(device)
-        self._store.use_token(token.label, id_, now)
-        return self._issue(device, request, key, {"token": token.label}, now)
+        self._store.use_token(token.label)
+        return self._issue(device, request, key, {"token": token.label}, now, trust=token.trust)
 
     def _token(self, ask: EnrollRequest, now: int) -> Token:
         token = self._store.token(enrollment.token_hash(ask.token))
         if token is None:
-            raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the token is unknown")
-        if token.revoked:
-            raise RemoteProtocolError(
-                RejectReason.BAD_TOKEN, f"token {token.label} has been revoked; request a new token"
-            )
-        if token.used:
-            raise RemoteProtocolError(
-                RejectReason.SPENT_TOKEN, f"token {token.label} was already used by {token.used_by}"
-            )
-        if now >= token.expires:
-            raise RemoteProtocolError(RejectReason.EXPIRED, f"token {token.label} has expired")
+            raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the invitation is unknown, or expired long ago")
+        match token.state(now):
+            case "revoked":
+                raise RemoteProtocolError(RejectReason.BAD_TOKEN, f"invitation {token.label} has been revoked")
+            case "used":
+                raise RemoteProtocolError(
+                    RejectReason.SPENT_TOKEN, f"invitation {token.label} is used up ({token.used} of {token.uses})"
+                )
+            case "expired":
+                raise RemoteProtocolError(RejectReason.EXPIRED, f"invitation {token.label} has expired")
         if ask.owner != token.owner:
             raise RemoteProtocolError(RejectReason.WRONG_OWNER, f"token {token.label} does not belong to {ask.owner}")
         return token
@@ -275,19 +303,27 @@ class Enroller:
             raise RemoteProtocolError(RejectReason.WRONG_OWNER, f"{device.id} does not belong to {ask.owner}")
         if tls_key != device.tls_key:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{device.id} is enrolled with a different TLS key")
-        issued, listed = self._store.certificates(device.id), self.imported_revocations(now=now)
-        if listed is not None and any(each.serial in listed.serials for each in issued):
+        issued = self._store.certificates(device.id)
+        withdrawn = self._withdrawn()
+        if self._revoked_by_authority(now).intersection(each.serial for each in issued):
             raise RemoteProtocolError(RejectReason.REVOKED, f"the authority has revoked {device.id}")
         latest = issued[-1]
-        is_own = latest.serial // SERIALS == self.identity.certificate.serial
-        if is_own and now < latest.not_before + (latest.not_after - latest.not_before) // _RENEWABLE:
-            # The device lost the last answer, or its clock is wrong: neither needs another certificate.
+        is_usable = latest.serial // SERIALS == self.identity.certificate.serial and latest.serial not in withdrawn
+        if is_usable and now < latest.not_before + (latest.not_after - latest.not_before) // _RENEWABLE:
+            # The device only checks in, lost the last answer, or has a wrong clock.
             return self._answer(device, latest, request)
         moved = enrollment.hardware_hash(ask.owner, ask.hardware) != device.hardware
         return self._issue(device, request, key, {"hardware": "changed since enrollment"} if moved else {}, now)
 
     def _issue(
-        self, device: Device, request: OpenedMessage[EnrollRequest], key: ClientKey, about: dict[str, str], now: int
+        self,
+        device: Device,
+        request: OpenedMessage[EnrollRequest],
+        key: ClientKey,
+        about: dict[str, str],
+        now: int,
+        *,
+        trust: str = "",
     ) -> bytes:
         """Issue a certificate, log it and return the answer; needs an open transaction."""
         days = self.settings.days
@@ -319,7 +355,7 @@ class Enroller:
             tls_serial=f"{tls_certificate.serial_number:x}",
         )
         self._store.add(issued)
-        answer = self._answer(device, issued, request)
+        answer = self._answer(device, issued, request, trust)
         self._store.add_answer(request.digest, answer, issued.serial)
         entry = AuditEntry(
             who=device.id,
@@ -327,9 +363,15 @@ class Enroller:
             about={"owner": device.owner, "site": device.site, "serial": issued.serial, **about},
         )
         self._audit.append(entry, now=now)
+        self.issued += 1
         return answer
 
-    def _answer(self, device: Device, issued: IssuedCertificate, request: OpenedMessage[EnrollRequest]) -> bytes:
+    def _answer(
+        self, device: Device, issued: IssuedCertificate, request: OpenedMessage[EnrollRequest], trust: str = ""
+    ) -> bytes:
+        network = Network.load(self.settings.authority)
+        served_by = network.broker_site(device.site)
+        broker = network.brokers.get(served_by)
         return ANSWER.close(
             EnrollAnswer(
                 request=request.digest,
@@ -340,52 +382,80 @@ class Enroller:
                 authority=self.identity.authority_key,
                 certificate=issued.encoded,
                 tls_certificate=ssl.DER_cert_to_PEM_cert(issued.tls).encode(),
-                tls_authorities=self._tls_authorities,
+                tls_authorities=self.server_ca,
                 spent=device.spent_rounds,
-                root=self.identity.root,
-                bundle=self.identity.bundle,
+                root=self._store.fact(f"root {trust}") or b"",
+                bundle=self._store.fact(f"bundle {trust}") or b"",
+                # A device reaches the hub's own broker by the name that it knows the hub by.
+                broker_host="" if broker is None or (broker.id and served_by == CLOUD_SITE) else broker.host,
+                broker_port=broker.port if broker else 0,
             ),
             self.identity.key,
         )
 
     # --- Revocation ---------------------------------------------------------------------------------------------------
 
-    def revoke(
-        self, names: list[str], *, now: int, others: tuple[Revocations, ...] = ()
-    ) -> tuple[list[Device], bytes | None]:
-        """Revoke devices; return them, and the new signed revocation list.
+    def revoke(self, names: Sequence[str], *, who: str, now: int) -> bytes | None:
+        """Revoke devices and tokens, unless they are revoked already. Return the signed list; None if it is empty.
 
         Args:
-            names: ids or serial numbers, each for all certificates of a device; empty to only re-sign ``others``.
+            names: ids or serial numbers, each for all certificates of a device, or labels of tokens.
+            who: the operator, for the audit log.
             now: unix milliseconds.
-            others: lists that are active elsewhere; the new list keeps their entries.
 
         Raises:
-            ConfigError: a name is unknown, all devices are revoked already, or the list is full.
+            ConfigError: a name is unknown, or the list is full. Nothing has changed.
         """
         with self._writing():
-            chosen = {}
-            for name in names:
-                # A longer number is not a serial, and would overflow SQLite's integers.
-                id_ = self._store.device_of(int(name)) if name.isdecimal() and len(name) < 19 else name
-                device = self._store.device(id=id_) if id_ is not None else None
-                if device is None:
-                    raise ConfigError(f"{name} is not enrolled here; see `fleetfed-enroll list`")
-                if device.revoked:
-                    raise ConfigError(
-                        f"{name} is already revoked; to resend the revocation list, run the command without arguments"
-                    )
-                chosen[device.id] = device
-            serials: list[int] = []
-            for device in chosen.values():
-                self._store.revoke_device(device.id, now)
-                serials += [each.serial for each in self._store.certificates(device.id) if each.not_after > now]
-            message = self._sign_list(serials, others, now)
-            deeds = (
-                self._deed("device.revoke", id=each.id, owner=each.owner, site=each.site) for each in chosen.values()
-            )
-            self._audit.append(*deeds, now=now)
-        return list(chosen.values()), message
+            labels = [name for name in names if self._store.revoke_token(name, now)]
+            named = self._named([name for name in names if name not in labels])
+            devices = [each for each in named if not each.revoked]
+            message = self._sign_list(devices, now)
+            for each in devices:
+                self._store.revoke_device(each.id, now)
+                self._record(who, "device.revoke", now, id=each.id, owner=each.owner, site=each.site)
+            for label in labels:
+                self._record(who, "token.revoke", now, token=label)
+        return message
+
+    def move(self, names: Sequence[str], site: str, *, who: str, now: int) -> bytes | None:
+        """Assign devices to a site, and revoke their certificates for the old one. Otherwise as `revoke`.
+
+        A device that learns of the revocation asks for a renewal, which names the new site.
+        """
+        with self._writing():
+            named, excluded = self._named(names), self._revoked_by_authority(now)
+            for each in named:
+                if each.revoked or excluded.intersection(old.serial for old in self._store.certificates(each.id)):
+                    raise ConfigError(f"{each.id} is revoked, so it cannot move. Invite it again")
+            devices = [each for each in named if each.site != site]
+            message = self._sign_list(devices, now)
+            for each in devices:
+                self._store.move_device(each.id, site)
+                self._record(who, "device.move", now, id=each.id, previous=each.site, site=site)
+        return message
+
+    def _named(self, names: Sequence[str]) -> list[Device]:
+        found = {}
+        for name in names:
+            # A longer number is not a serial, and would overflow SQLite's integers.
+            id_ = self._store.device_of(int(name)) if name.isdecimal() and len(name) < 19 else name
+            device = self._store.device(id=id_) if id_ is not None else None
+            if device is None:
+                raise ConfigError(
+                    f"{name} is not enrolled at the hub; see `fleetfed members`. Other members need the key directory"
+                )
+            found[device.id] = device
+        return list(found.values())
+
+    def _withdrawn(self) -> set[int]:
+        """Return the serial numbers that this service has revoked, including those of moved devices."""
+        return set(map(int, (self._store.fact("withdrawn") or b"").split()))
+
+    def _revoked_by_authority(self, now: int) -> set[int]:
+        """Return the entries of the authority's list, except those that it copied from this service's."""
+        listed = self.imported_revocations(now=now)
+        return set() if listed is None else set(listed.serials) - self._withdrawn()
 
     def imported_revocations(self, *, now: int) -> Revocations | None:
         """Return the authority's revocation list; None if it has signed none.
@@ -400,7 +470,7 @@ class Enroller:
         try:
             verifier.restore(path.read_bytes(), now=now)
         except RemoteProtocolError as error:
-            raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import` again") from error
+            raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
         return verifier.revocations
 
     def revocations(self) -> bytes | None:
@@ -408,10 +478,14 @@ class Enroller:
         with self._lock:
             return self._store.fact("revocations")
 
-    def _sign_list(self, new: list[int], others: tuple[Revocations, ...], now: int) -> bytes | None:
+    def _sign_list(self, devices: Sequence[Device], now: int) -> bytes | None:
+        """Add the valid certificates of these devices, and the authority's entries, to the signed list."""
+        issued = (each for device in devices for each in self._store.certificates(device.id))
+        new = self._withdrawn().union(each.serial for each in issued if each.not_after > now)
+        self._store.put_fact("withdrawn", " ".join(map(str, sorted(new))).encode())
         own = self._store.fact("revocations")
         last = None if own is None else _list_in(own)
-        known = [*others, *([] if last is None else [last])]
+        known = [each for each in (self.imported_revocations(now=now), last) if each is not None]
         serials = tuple(sorted({*new, *(serial for each in known for serial in each.serials)}))
         latest = max((each.version for each in known), default=0)
         if not serials or (last is not None and last.version == latest and last.serials == serials):
@@ -469,9 +543,10 @@ class Enroller:
             return self._count("directory", now // 1000)
 
     def tidy(self, *, now: int) -> None:
-        """Delete answers that no device can need any more."""
+        """Delete answers and tokens that no device can need any more."""
         with self._writing():
             self._store.forget_answers(now - _ANSWERS_KEPT)
+            self._store.forget_tokens(now - _ANSWERS_KEPT)
 
     def check_audit_log(self, *, now: int) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""
@@ -486,9 +561,8 @@ class Enroller:
         with self._lock, self._store.transaction():
             yield
 
-    def _deed(self, what: str, **about: str) -> AuditEntry:
-        """Return an entry for the audit log about whoever runs this command, or called `sudo` to do so."""
-        return AuditEntry(who=current_user(), what=what, about=about)
+    def _record(self, who: str, what: str, now: int, **about: str | int) -> None:
+        self._audit.append(AuditEntry(who=who, what=what, about=about), now=now)
 
 
 def _last_logged_serial(log: Path) -> int:

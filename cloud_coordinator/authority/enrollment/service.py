@@ -4,6 +4,9 @@
 
     POST /v1/enroll    a sealed request with a token       200 a sealed answer
     POST /v1/renew    a sealed request of an old key      200 a sealed answer
+    POST /v1/command   a sealed `HubCommand`               200 a `HubReply`
+    GET  /v1/ca                                           200 the CA certificate that invitations pin
+    GET  /v1/version                                      200 a text that changes with the brokers' files
     GET  /v1/revocations   the signed list                200 application/octet-stream, 404 where there is none
     GET  /v1/health                                       200 {"ok": true}
 
@@ -14,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import ssl
 import time
 from collections import Counter
@@ -25,6 +29,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
+from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.listener import Listener, household
@@ -34,10 +39,14 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, Rem
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
+from fleetfed.shared.node.hub_client import INVALID
 from fleetfed.shared.node.rate_limit import RateLimiter
 from fleetfed.shared.node.service import Service
+from fleetfed.shared.trust.enrollment import COMMAND
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
+from fleetfed.shared.wire.hub import MAX_COMMAND, ImportAuthority, MoveDevices, RevokeEnrollments
 
 _log = logging.getLogger(__name__)
 
@@ -83,6 +92,8 @@ class EnrollService(Service):
         per_minute = settings.limits.per_minute
         self._limit = RateLimiter(rate=per_minute / 60, burst=per_minute - 1)
         self._files_due = asyncio.Event()
+        self._files_version = secrets.token_hex(8)
+        self._one_command = asyncio.Lock()
         self._context = server_context(settings)
         self._server: web.Server | None = None
         self.listener: Listener | None = None
@@ -96,36 +107,62 @@ class EnrollService(Service):
     async def _answer(self, request: web.BaseRequest) -> web.Response:
         if request.path == "/v1/health":
             return web.json_response({"ok": True})
-        if not self._limit.allows(household(request.remote or ""), now=self._monotonic()):
+        if request.path == "/v1/ca":
+            return web.Response(body=self.enroller.server_ca, content_type=_BINARY)
+        if request.path == "/v1/version":
+            return web.Response(text=self._files_version)
+        # A TLS client certificate only lifts the limits for strangers. A signature authorizes a command.
+        is_member = bool(request.get_extra_info("peercert"))
+        if not is_member and not self._limit.allows(household(request.remote or ""), now=self._monotonic()):
             self.enroller.rejected[RejectReason.OVERLOADED] += 1
             return _rejection(RemoteProtocolError(RejectReason.OVERLOADED, "too many requests; wait a minute"))
-        if request.method == "POST" and request.path in _PURPOSES:
-            return await self._certify(request, _PURPOSES[request.path])
+        if request.method == "POST" and request.path in (*_PURPOSES, "/v1/command"):
+            return await self._post(request, MAX_COMMAND if is_member else MAX_REQUEST)
         is_list = (request.method, request.path) == ("GET", "/v1/revocations")
         if is_list and (signed := await asyncio.to_thread(self.enroller.revocations)) is not None:
             return web.Response(body=signed, content_type=_BINARY)
         return _error(HTTPStatus.NOT_FOUND, "unknown", "this path does not exist")
 
-    async def _certify(self, request: web.BaseRequest, purpose: Purpose) -> web.Response:
+    async def _post(self, request: web.BaseRequest, limit: int) -> web.Response:
         if request.content_length is None:
             return _error(HTTPStatus.LENGTH_REQUIRED, str(RejectReason.MALFORMED), "Content-Length is required")
-        if request.content_length > MAX_REQUEST:
-            return _rejection(RemoteProtocolError(RejectReason.TOO_LARGE, f"the request exceeds {MAX_REQUEST} bytes"))
-        body = await request.read()
+        if request.content_length > limit:
+            return _rejection(RemoteProtocolError(RejectReason.TOO_LARGE, f"the request exceeds {limit} bytes"))
+        body, purpose = await request.content.read(), _PURPOSES.get(request.path)
+        what = purpose or "run a command"
         try:
-            # The disk may be slow, and other requests must not wait for it.
-            answer = await asyncio.to_thread(self.enroller.answer, body, now=self._clock(), purpose=purpose)
+            answer = await (self._certify(body, purpose) if purpose else self._command(body))
         except RemoteProtocolError as error:
-            _log.warning("%s: rejected a request to %s: %s", request.remote, purpose, error)
+            _log.warning("%s: rejected a request to %s: %s", request.remote, what, error)
             return _rejection(error)
-        except (StorageError, ConfigError) as error:
-            _log.error(
-                "%s: cannot %s because the registry or an imported file failed: %s", request.remote, purpose, error
-            )
+        except (StorageError, ConfigError, OSError) as error:
+            if not purpose and isinstance(error, ConfigError):
+                return _error(HTTPStatus.BAD_REQUEST, INVALID, str(error))
+            _log.error("%s: cannot %s because the registry or an imported file failed: %s", request.remote, what, error)
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "storage", "try again later")
-        _log.info("%s: answered the request to %s", request.remote, purpose)
-        self._files_due.set()
         return web.Response(body=answer, content_type=_BINARY)
+
+    async def _certify(self, body: bytes, purpose: Purpose) -> bytes:
+        # The disk may be slow, and other requests must not wait for it.
+        answer = await asyncio.to_thread(self.enroller.answer, body, now=self._clock(), purpose=purpose)
+        if purpose is Purpose.ENROLL:
+            _log.info("enrolled a device")
+            if self._settings.broker is not None and self._settings.broker.listed:
+                self._files_due.set()
+        return answer
+
+    async def _command(self, body: bytes) -> bytes:
+        try:
+            command = await asyncio.to_thread(COMMAND.open, body)
+            async with self._one_command:
+                reply = await asyncio.to_thread(execute, self.enroller, command, now=self._clock())
+        except RemoteProtocolError as error:
+            self.enroller.rejected[error.reason] += 1
+            raise
+        if isinstance(command.body.operation, ImportAuthority | MoveDevices | RevokeEnrollments):
+            self._files_version = secrets.token_hex(8)
+            self._files_due.set()
+        return await asyncio.to_thread(codec.encode, reply)
 
     # --- Running ------------------------------------------------------------------------------------------------------
 
@@ -179,13 +216,12 @@ class EnrollService(Service):
         return {str(reason): count for reason, count in (Counter(self.enroller.rejected) + dropped).items()}
 
     async def _daily(self) -> None:
-        """Apply imported files and delete old answers: daily, and after each enrollment if devices are listed."""
-        listed = self._settings.broker is not None and self._settings.broker.listed
+        """Write an existing broker's files and delete old records: daily, and after each change."""
         due = time.monotonic() + _DAY
         while True:
             try:
                 async with asyncio.timeout(max(0.0, due - time.monotonic())):
-                    await (self._files_due.wait() if listed else asyncio.Event().wait())
+                    await self._files_due.wait()
             except TimeoutError:
                 due = time.monotonic() + _DAY
             self._files_due.clear()
@@ -212,10 +248,12 @@ def server_context(settings: EnrollConfig) -> ssl.SSLContext:
     tls = settings.identity / TLS_DIRECTORY
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_mode = ssl.CERT_OPTIONAL
     try:
+        context.load_verify_locations(tls / "ca.pem")
         context.load_cert_chain(tls / "cert.pem", tls / "key.pem", password=lambda: b"")
     except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"{tls}: {error}; issue the identity with `fleetfed keys issue --role enroller`") from error
+        raise ConfigError(f"{tls}: {error}; replace the identity with `fleetfed invite hub`") from error
     return context
 
 

@@ -18,12 +18,12 @@ from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.system.database import WrongSchemaError, open_database, transaction
 from fleetfed.shared.system.fatal import database_error
 
-_VERSION: Final = 2
+_VERSION: Final = 3
 _SCHEMA: Final = """
 CREATE TABLE token (
     hash BLOB PRIMARY KEY, label TEXT NOT NULL UNIQUE, owner TEXT NOT NULL, site TEXT NOT NULL, device TEXT NOT NULL,
     spent_rounds INTEGER, created INTEGER NOT NULL, expires INTEGER NOT NULL,
-    used INTEGER NOT NULL DEFAULT 0, used_by TEXT NOT NULL DEFAULT '', revoked INTEGER NOT NULL DEFAULT 0
+    trust TEXT NOT NULL, uses INTEGER NOT NULL, used INTEGER NOT NULL, revoked INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 CREATE TABLE device (
     id TEXT PRIMARY KEY, public_key BLOB NOT NULL UNIQUE, tls_key BLOB NOT NULL UNIQUE, owner TEXT NOT NULL,
@@ -43,7 +43,7 @@ CREATE TABLE fact (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT;
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Token:
-    """A one-time token; its secret is not stored.
+    """An invitation's token; its secret is not stored.
 
     Attributes:
         hash: hash of the secret.
@@ -51,8 +51,9 @@ class Token:
         owner, site: owner and site of the device that it is for.
         device: id of the device; if empty, the id is derived from the device's key.
         spent_rounds: participations that the ledger begins with; None if the known hardware decides.
-        created, expires, used, revoked: unix milliseconds; 0 for never.
-        used_by: id of the device that used it.
+        created, expires, revoked: unix milliseconds; 0 for never.
+        trust: name of the facts with the root and the bundle that the invitation pins.
+        uses, used: how many devices may use it, and how many have.
     """
 
     hash: bytes
@@ -63,9 +64,16 @@ class Token:
     spent_rounds: int | None
     created: int
     expires: int
+    trust: str
+    uses: int = 1
     used: int = 0
-    used_by: str = ""
     revoked: int = 0
+
+    def state(self, now: int) -> str:
+        """Return "revoked", "used", "expired" or "open"."""
+        if self.revoked:
+            return "revoked"
+        return "used" if self.used >= self.uses else "expired" if now >= self.expires else "open"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,16 +186,17 @@ class EnrollmentStore:
         """Return all tokens, latest first."""
         return self._select(Token, "ORDER BY created DESC, label")
 
-    def use_token(self, label: str, device: str, now: int) -> None:
-        """Mark a token as used."""
-        self._db.execute("UPDATE token SET used = ?, used_by = ? WHERE label = ?", (now, device, label))
+    def use_token(self, label: str) -> None:
+        """Count one use of a token."""
+        self._db.execute("UPDATE token SET used = used + 1 WHERE label = ?", (label,))
 
     def revoke_token(self, label: str, now: int) -> bool:
-        """Revoke a token; return whether there was an unused one."""
-        done = self._db.execute(
-            "UPDATE token SET revoked = ? WHERE label = ? AND used = 0 AND revoked = 0", (now, label)
-        )
-        return done.rowcount == 1
+        """Revoke a token; return whether there is one with this label."""
+        return self._db.execute("UPDATE token SET revoked = ? WHERE label = ?", (now, label)).rowcount == 1
+
+    def forget_tokens(self, before: int) -> None:
+        """Delete tokens that expired before ``before``."""
+        self._db.execute("DELETE FROM token WHERE expires < ?", (before,))
 
     # --- Devices and certificates -------------------------------------------------------------------------------------
 
@@ -210,6 +219,10 @@ class EnrollmentStore:
     def revoke_device(self, id: str, now: int) -> None:
         """Mark a device as revoked."""
         self._db.execute("UPDATE device SET revoked = ? WHERE id = ? AND revoked = 0", (now, id))
+
+    def move_device(self, id: str, site: str) -> None:
+        """Change a device's site."""
+        self._db.execute("UPDATE device SET site = ? WHERE id = ?", (site, id))
 
     def certificates(self, device: str | None = None) -> list[IssuedCertificate]:
         """Return all certificates, or those of one device, oldest first."""

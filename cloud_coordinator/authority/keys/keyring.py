@@ -6,6 +6,7 @@
       authority.key  authority.bin  authority.sequence   the fleet's authority; keep this directory offline
       fleet.toml        fleet name and authority public key (hex); public
       members.json      every certificate ever issued
+      network.toml      the addresses of the hub and the brokers
       audit.jsonl       who extended which certificate
       enrollers/        certificates of the enrollment services, whose own certificates count for devices
       coordinators/     certificates of the coordinators, whose keys trust metadata names
@@ -216,7 +217,7 @@ class Keyring:
             fleet = tomllib.loads(path.read_text("utf-8-sig"))
             name, public = fleet["fleet"], bytes.fromhex(fleet["authority"])
         except FileNotFoundError:
-            raise ConfigError(f"{directory} has no keys; create them with `fleetfed keys init --fleet NAME`") from None
+            raise ConfigError(f"{directory} has no keys; check --dir, or create a fleet with `fleetfed init`") from None
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from error
         except (tomllib.TOMLDecodeError, KeyError, TypeError, ValueError) as error:
@@ -232,6 +233,11 @@ class Keyring:
     def authority_key(self) -> bytes:
         """The authority's public key."""
         return self._authority.public
+
+    @property
+    def signing_key(self) -> SigningKey:
+        """The authority's private key."""
+        return self._authority
 
     def crl_file(self, listener: BrokerPort = BrokerPort.SITE) -> Path:
         """Return the path of the TLS revocation list (PEM) for a broker's port."""
@@ -429,7 +435,7 @@ class Keyring:
             active: the list that the fleet uses now, if it is another one; its entries are kept.
 
         Raises:
-            ConfigError: a name is unknown, or all of its certificates are revoked already.
+            ConfigError: a name is unknown.
             StorageError: the registry is corrupt.
         """
         self._authority.unlock()
@@ -452,10 +458,7 @@ class Keyring:
                     continue
                 if not known:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
-                live = [member.serial for member in known if not member.revoked]
-                if not live:
-                    raise ConfigError(f"{name} is already revoked; to resend the list, run the command without names")
-                chosen.update(live)
+                chosen.update(member.serial for member in known if not member.revoked)
             changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
             if chosen:
                 self._write(changed)
@@ -479,7 +482,7 @@ class Keyring:
         except RemoteProtocolError as error:
             raise StorageError(
                 f"{self.directory / 'revocations.bin'}: {error}. Rename the file, then run "
-                "`fleetfed keys revoke --config operator.toml` to sign the list again"
+                "`fleetfed revoke --config operator.toml` to sign the list again"
             ) from error
 
     def _revocation_lists(

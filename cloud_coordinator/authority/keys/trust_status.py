@@ -60,7 +60,7 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
         for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
             if role in expiries:
                 expires = expiries[role]
-                remedy = "fleetfed-enroll publish" if role == tuf.DEVICES else "check that the coordinator is running"
+                remedy = "fleetfed enroller publish" if role == tuf.DEVICES else "check that the coordinator is running"
                 warning = "" if expires - now > WARN_BEFORE[role] else remedy
                 found.append(_row(owners, role, versions[role], expires, now, warning))
         behind = [role for role in OFFLINE if versions.get(role, 0) < _version(owners, role)]

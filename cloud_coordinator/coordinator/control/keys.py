@@ -92,7 +92,7 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
         revocations, _, by = verifier.open(message, Revocations, kind=MessageKind.REVOCATIONS, now=now)
     except RemoteProtocolError as error:
         raise CommandError(
-            "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed keys revoke`."
+            "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed revoke`."
         ) from error
     current = verifier.revocations
     differs = verifier.has_list and set(revocations.serials) != set(current.serials)
@@ -100,7 +100,7 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
         raise CommandError(
             "older_list",
             f"revocation list {revocations.version} is not newer than the current list (version {current.version}). "
-            "Sign it again with --config, or use the latest copy of the authority's directory.",
+            "Run `fleetfed revoke` without arguments, with the latest copy of the key directory.",
         )
     if by.role is Role.ENROLLER:
         if revocations.version - current.version > MAX_VERSION_STEP:
@@ -112,7 +112,9 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
         before, after = set(current.serials), set(revocations.serials)
         if missing := before - after:
             raise CommandError(
-                "unrevokes", f"the new revocation list omits {len(missing)} of the revoked serial numbers"
+                "unrevokes",
+                f"the new revocation list omits {len(missing)} of the revoked serial numbers. "
+                "Run `fleetfed revoke` without arguments, on the machine with the key directory.",
             )
         if any(not 0 < serial // SERIALS <= by.serial for serial in after - before):
             raise CommandError(

@@ -277,7 +277,7 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     ("role", "left", "text"),
     [
         ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew`"),
-        ("devices", 1, "devices expires in 0.0 days; run `fleetfed-enroll publish`"),
+        ("devices", 1, "devices expires in 0.0 days; run `fleetfed enroller publish`"),
         ("targets", 0, "targets expired 0.0 days ago"),
         (
             "timestamp",

@@ -1,0 +1,199 @@
+"""The broker service: run Mosquitto, and keep its access list, CAs and revocation lists equal to the hub's.
+
+`fleetfed join` starts it as ``python -m fleetfed.broker.service broker.toml``. The files stay on disk, so a site's
+broker also starts while its uplink is down.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Final
+
+from fleetfed.broker.config import BrokerConfig, BrokerLimits
+from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.shared import config
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.mqtt.tls import TlsFiles, client_context
+from fleetfed.shared.node.hub_client import HubClient
+from fleetfed.shared.schema import Range
+from fleetfed.shared.system import console, health
+from fleetfed.shared.system.files import lock_directory, write_atomic, write_unsynced
+from fleetfed.shared.system.logs import configure_logging, make_thread
+from fleetfed.shared.system.systemd import Notifier
+from fleetfed.shared.trust.identity import KEY_FILE, TLS_DIRECTORY
+from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.wire.hub import FetchBrokerFiles
+
+_log = logging.getLogger("fleetfed.broker.service")
+
+_FILES: Final = ("ca.pem", "crl.pem", "acl")
+_TICK: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerServiceConfig:
+    """The ``broker.toml`` that `fleetfed join` writes.
+
+    Attributes:
+        identity: The identity directory.
+        state: The directory for Mosquitto's files.
+        hub: The URL of the enrollment service.
+        every: The seconds between two checks for new files. A revoked member can connect for this long.
+        proxy: The proxy for reaching the hub, as in ``[broker]``.
+        proxy_password_file: The file that contains the proxy password.
+        host: The address to listen on.
+        port: The TCP port to listen on.
+        limits: Limits on clients and messages.
+    """
+
+    identity: Path
+    state: Path
+    hub: str
+    every: Annotated[float, Range(0.5, 86_400)] = 60.0
+    proxy: str = ""
+    proxy_password_file: Path | None = None
+    host: str = "0.0.0.0"  # noqa: S104 - devices come from anywhere
+    port: Annotated[int, Range(1, 65535)] = 8883
+    limits: BrokerLimits = field(default_factory=BrokerLimits)
+
+
+class BrokerService:
+    """One Mosquitto process, and the thread that fetches its files.
+
+    Raises:
+        ConfigError: The identity is invalid.
+    """
+
+    def __init__(self, settings: BrokerServiceConfig) -> None:
+        self._settings, self._state, tls = settings, settings.state, settings.identity / TLS_DIRECTORY
+        self._tls = TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem")
+        self._key = SigningKey.load(settings.identity / KEY_FILE)
+        self._systemd = Notifier()
+        self._fetched: list[dict[str, bytes]] = []
+        self._stopped = threading.Event()
+        self._mosquitto: subprocess.Popen[bytes] | None = None
+        self._is_listening = False
+        self._hub_problem = ""
+        self._reported: tuple[object, float] = (None, 0.0)
+
+    def run(self) -> None:
+        """Serve until `KeyboardInterrupt`.
+
+        Raises:
+            ConfigError: Mosquitto is missing, or its port is in use.
+        """
+        make_thread(self._follow_hub, name="hub").start()
+        try:
+            while True:
+                # Mosquitto has no handler for SIGHUP while it starts.
+                if self._fetched and (self._is_listening or self._mosquitto is None):
+                    self._install(self._fetched.pop(0))
+                self._keep_running()
+                self._report()
+                time.sleep(_TICK)
+        finally:
+            self._stopped.set()
+            self._stop_mosquitto()
+
+    def _follow_hub(self) -> None:
+        settings, known, pause = self._settings, b"", 0.0
+        while not self._stopped.wait(pause):
+            try:
+                hub = HubClient(settings.hub, client_context(self._tls, client_certificate=False), settings)
+                if (version := hub.request("/v1/version")) != known:
+                    self._fetched.append(hub.ask(FetchBrokerFiles(), self._key).files)
+                known, self._hub_problem = version, ""
+            except FleetFedError as error:
+                if str(error) != self._hub_problem:
+                    _log.warning("cannot update the access list and the revocations; retrying: %s", error)
+                self._hub_problem = str(error)
+            pause = min(settings.every, pause + 1) if not known else settings.every
+
+    def _install(self, files: dict[str, bytes]) -> None:
+        # Mosquitto reads its CAs only when it starts.
+        if self._mosquitto is not None and (self._state / "ca.pem").read_bytes() != files["ca.pem"]:
+            self._stop_mosquitto()
+        for name in _FILES:
+            write_atomic(self._state / name, files[name])
+        if self._mosquitto is not None:
+            self._mosquitto.send_signal(signal.SIGHUP)
+        _log.info("installed the hub's access list and revocations")
+
+    def _keep_running(self) -> None:
+        if self._mosquitto is not None and (code := self._mosquitto.poll()) is not None:
+            _log.error("Mosquitto exited with code %d; restarting it", code)
+            self._stop_mosquitto()
+            time.sleep(1)
+        elif self._mosquitto is not None:
+            self._is_listening = self._is_listening or self._port_is_open()
+        elif all((self._state / name).exists() for name in _FILES):
+            self._start_mosquitto()
+
+    def _port_is_open(self) -> bool:
+        with suppress(OSError), socket.create_connection((self._settings.host, self._settings.port), timeout=5):
+            return True
+        return False
+
+    def _start_mosquitto(self) -> None:
+        settings, state = self._settings, self._state
+        if self._port_is_open():
+            raise ConfigError(f"another program listens on port {settings.port}. Stop it, or choose another port")
+        tls = TlsFiles(state / "ca.pem", self._tls.cert, self._tls.key, state / "crl.pem")
+        listener = BrokerConfig(settings.host, settings.port, tls, state / "acl", settings.limits)
+        text = render_config(listener, version=probe(), user=None if os.geteuid() else "root")
+        write_atomic(state / "mosquitto.conf", text.encode())
+        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        self._mosquitto = subprocess.Popen([str(find_mosquitto()), "-c", state / "mosquitto.conf"], env=environment)
+
+    def _stop_mosquitto(self) -> None:
+        if self._mosquitto is not None:
+            self._mosquitto.terminate()
+            self._mosquitto.wait()
+        self._mosquitto, self._is_listening = None, False
+
+    def _report(self) -> None:
+        problem = "" if self._is_listening else f"Mosquitto is not running yet. {self._hub_problem}".strip()
+        status = {"role": "broker", "pid": os.getpid(), "not_ready_reason": problem, "hub_problem": self._hub_problem}
+        path, (before, at) = self._state / "status.json", self._reported
+        if status == before and time.monotonic() - at < health.EVERY:
+            return
+        self._reported = status, time.monotonic()
+        # A full disk must not stop the broker.
+        with suppress(OSError):
+            if status == before:
+                os.utime(path)
+            else:
+                write_unsynced(path, json.dumps(status | {"updated": unix_ms()}).encode())
+        if self._is_listening:
+            self._systemd.ready(f"listening on port {self._settings.port}")
+        self._systemd.alive()
+
+
+def main(path: Path) -> int:
+    """Run the service with the configuration in ``path`` until SIGTERM or SIGINT; return the exit code."""
+    configure_logging("broker")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        settings = config.load(BrokerServiceConfig, path.absolute())
+        with suppress(KeyboardInterrupt), lock_directory(settings.state):
+            BrokerService(settings).run()
+    except (FleetFedError, OSError) as error:
+        console.print_error("fleetfed-broker", error)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1])))

@@ -1,0 +1,152 @@
+"""`fleetfed enroller`: the commands that run on the hub, in the enrollment service's directory."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import click
+
+from fleetfed.cli import output
+from fleetfed.cli.options import directory_option, operator_option
+from fleetfed.cloud_coordinator.authority.enrollment.config import SETTINGS, BrokerFiles, load
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.logs import FORMATS
+from fleetfed.shared.trust.expiry import METADATA_DAYS
+from fleetfed.shared.wire.enrollment import MAX_REQUEST
+
+
+@click.group(name="enroller", epilog=output.example("fleetfed enroller sign d-07.request --out d-07.answer"))
+def enroller_() -> None:
+    """Run and maintain the hub's enrollment service.
+
+    Run these commands on the hub, in the service's account.
+    """
+
+
+_dir_option = directory_option("/var/lib/fleetfed-enroller", "Directory of the service.")
+
+
+def _open(directory: Path) -> closing[Enroller]:
+    """Open the service in a directory, for a ``with`` block."""
+    return closing(Enroller(load(directory)))
+
+
+@enroller_.command(epilog=output.example("fleetfed enroller run"))
+@click.option("--log-format", type=click.Choice(FORMATS), help="Log format.  [default: from the configuration file]")
+@_dir_option
+def run(directory: Path, log_format: str | None) -> None:
+    """Run the enrollment service over HTTPS.
+
+    Stop it with SIGTERM or Ctrl-C.
+    """
+    from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
+    from fleetfed.shared.node.service import run_program
+    from fleetfed.shared.system.logs import configure_logging
+
+    config = load(directory)
+    configure_logging("enroll", log_format=log_format or config.log_format)
+    with closing(Enroller(config)) as enroller:
+        run_program(config.state, lambda: EnrollService(enroller, config))
+
+
+@enroller_.command(epilog=output.example("fleetfed enroller sign d-07.request --out d-07.answer"))
+@click.argument("request", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@click.option(
+    "--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="Output file for the response."
+)
+@_dir_option
+@output.json_option
+def sign(request: Path, out: Path, directory: Path, as_json: bool) -> None:
+    """Process a request file from a device that cannot reach the service."""
+    from fleetfed.shared.trust.enrollment import ANSWER
+
+    with request.open("rb") as file:
+        data = file.read(MAX_REQUEST + 1)
+    with _open(directory) as enroller:
+        try:
+            answer = enroller.answer(data, now=unix_ms())
+        except RemoteProtocolError as error:
+            raise click.ClickException(f"rejected: {error}") from error
+        body = ANSWER.open(answer, key=enroller.identity.key.public).body
+    write_atomic(out, answer)
+    if as_json:
+        output.print_json({"id": body.id, "owner": body.owner, "site": body.site, "spent": body.spent, "out": out})
+        return
+    print(
+        f"Wrote {out} for {body.id} (owner {body.owner}, site {body.site}). On the device, join again with "
+        f"--response {out.name}"
+    )
+
+
+@enroller_.command(epilog=output.example("fleetfed enroller files --out /etc/mosquitto/fleetfed"))
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Output directory.  [default: from enroll.toml]",
+)
+@click.option("--listed", is_flag=True, help="List every device in the access list.")
+@_dir_option
+@output.json_option
+def files(out: Path | None, listed: bool, directory: Path, as_json: bool) -> None:
+    """Write an existing broker's access list, TLS authorities and TLS revocation lists."""
+    from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
+
+    with _open(directory) as enroller:
+        wanted = enroller.settings.broker
+        if out is not None:
+            wanted = BrokerFiles(out=out, listed=listed, topic_prefix=wanted.topic_prefix if wanted else "")
+        if wanted is None:
+            raise ConfigError(f"{directory / SETTINGS} has no [broker] table. Add one, or specify --out DIR.")
+        found = write_broker_files(enroller, wanted, now=unix_ms())
+    if as_json:
+        output.print_json({"files": sorted(found.iterdir())})
+        return
+    for path in sorted(found.iterdir()):
+        print(path)
+
+
+@enroller_.command(
+    epilog=output.example(
+        "fleetfed enroller publish --config operator.toml", "fleetfed enroller publish --file bundle.bin --days 7"
+    )
+)
+@operator_option("the result is sent to the coordinator immediately")
+@click.option(
+    "--file",
+    "out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the metadata to this file instead of sending it.",
+)
+@click.option(
+    "--days", type=click.IntRange(1, 3650), default=METADATA_DAYS, show_default=True, help="Validity in days."
+)
+@_dir_option
+@output.json_option
+def publish(operator: Path | None, out: Path | None, days: int, directory: Path, as_json: bool) -> None:
+    """Sign the latest revocations as trust metadata and send it to the coordinator.
+
+    Run this command after revocations, or from a timer. Once a member has received this metadata, it requires a copy
+    that has not expired.
+    """
+    from fleetfed.cloud_coordinator.authority.enrollment.authority import sign_metadata
+    from fleetfed.sdk.client.trust_exchange import deliver_bundle
+
+    if operator is None and out is None:
+        raise click.UsageError("specify --config operator.toml or --file FILE")
+    with _open(directory) as enroller:
+        bundle = sign_metadata(enroller, now=unix_ms(), days=days)
+        version = enroller.revocations_version()
+    if out is not None:
+        write_atomic(out, bundle)
+    else:
+        assert operator is not None
+        deliver_bundle(operator, bundle)
+    if as_json:
+        output.print_json({"revocations": version, "file": out})
+        return
+    where = f"was written to {out}" if out is not None else "is now active"
+    print(f"Revocation list {version} {where}; valid for {days} days.")

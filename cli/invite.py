@@ -1,0 +1,363 @@
+"""`fleetfed invite`: create the invitation with which a machine joins the fleet."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from fleetfed.cli import output
+from fleetfed.cli.control import config_option
+from fleetfed.cli.keys_trust import print_missing
+from fleetfed.cli.members import revoke_members
+from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
+from fleetfed.cloud_coordinator.authority import invitations
+from fleetfed.cloud_coordinator.authority.enrollment.endorsement import EndorsedTpm
+from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
+from fleetfed.cloud_coordinator.authority.keys.network import Network
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
+from fleetfed.sdk.client.hub import Hub
+from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.mqtt.config import split_address
+from fleetfed.shared.node.hub_client import PORT, hub_address, hub_url
+from fleetfed.shared.trust.invitation import Invitation, pin
+from fleetfed.shared.wire.enrollment import SPENT_ALL
+from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, InviteDevices, ListEnrollments
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+_BROKER_PORT: Final = 8883
+_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
+_PORT: Final = click.IntRange(1, 65535)
+_UNITS: Final = {"s": 1000, "m": 60_000, "h": DAY // 24, "d": DAY}
+
+
+def _lifetime(text: str) -> int:
+    found = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)
+    if found is None or int(found[1]) * _UNITS[found[2]] > MAX_LIFETIME:
+        raise click.BadParameter(
+            f"{text!r}: expected a duration such as 30m, 12h or 7d (at most {MAX_LIFETIME // DAY}d)"
+        )
+    return int(found[1]) * _UNITS[found[2]]
+
+
+def _spent(text: str) -> int:
+    if text != "all" and not text.isdecimal():
+        raise click.BadParameter(f"{text!r}: expected a number of rounds or 'all'")
+    return SPENT_ALL if text == "all" else min(int(text), SPENT_ALL)
+
+
+def _host(text: str) -> str:
+    if re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", text, re.ASCII):
+        return text
+    try:
+        return str(ipaddress.ip_address(text))
+    except ValueError:
+        raise click.BadParameter(f"{text!r}: expected a host name or an IP address, without a port") from None
+
+
+hub_options = combined(
+    click.option(
+        "--hub",
+        "hosts",
+        type=_host,
+        multiple=True,
+        required=True,
+        metavar="HOST",
+        help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
+    ),
+    click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
+    click.option("--broker-port", type=_PORT, default=_BROKER_PORT, show_default=True, help="Port of the broker."),
+    click.option("--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."),
+)
+coordinator_options = combined(
+    click.option(
+        "--model", required=True, help="First model: a .keras or .tflite file, or a built-in one like digits."
+    ),
+    click.option("--validation", type=_FILE, help="Examples on which the coordinator evaluates every version."),
+)
+_file_options = combined(
+    click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="[default: NAME.invitation]"),
+    config_option,
+    key_directory_option,
+    output.json_option,
+)
+_replace_option = click.option("--replace", is_flag=True, help="Revoke the current identity, whose keys may be lost.")
+
+
+def broker_address(text: str, port: int) -> tuple[str, int]:
+    """Parse ``HOST[:PORT]``, which may be empty."""
+    host, port = split_address(text, port) if text else ("", port)
+    return host and _host(host), port
+
+
+def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
+    """Return a coordinator's files by name, the model first.
+
+    Raises:
+        ConfigError: The model cannot be read or built.
+    """
+    from fleetfed.sdk.models import as_run
+
+    run = as_run(model)
+    files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
+    return files | ({f"validation{''.join(validation.suffixes)}": validation.read_bytes()} if validation else {})
+
+
+def require_new(path: Path, option: str) -> Path:
+    """Return ``path``; raise `ConfigError` if it exists or cannot be created."""
+    if path.exists():
+        raise ConfigError(f"{path} already exists, and is never overwritten. Choose a different {option}")
+    parent = next(each for each in path.absolute().parents if each.exists())
+    if not parent.is_dir() or not os.access(parent, os.W_OK):
+        raise ConfigError(f"cannot write to {parent}. Choose a different {option}")
+    return path
+
+
+@click.group(epilog=output.example("fleetfed invite device", "fleetfed invite gateway --site north"))
+def invite() -> None:
+    """Invite a device, a site's gateway or an operator.
+
+    Devices get a line from the hub, and generate their own keys. Others get a file from the key directory, so the hub
+    alone can never create them. `fleetfed revoke` ends either.
+    """
+
+
+@invite.command(
+    epilog=output.example("fleetfed invite device", "fleetfed invite device --site north --count 200 --expires 90d")
+)
+@click.option("--site", default="", help="The device's site.  [default: the only one]")
+@click.option("--owner", default="", help="Person or organization responsible for the device.  [default: the site]")
+@click.option("--count", type=click.IntRange(1, MAX_USES), default=1, help="Number of devices that may use the line.")
+@click.option("--expires", type=_lifetime, default="7d", show_default=True, metavar="DURATION", help="Validity.")
+@click.option("--id", "name", default="", help="Device ID, starting with d-.  [default: derived from the device's key]")
+@click.option("--hub", "host", type=_host, metavar="HOST", help="Another of the hub's names, for the device to use.")
+@click.option(
+    "--spent",
+    type=_spent,
+    metavar="ROUNDS|all",
+    help="Participations that the privacy ledger starts with.  [default: all on known hardware, otherwise 0]",
+)
+@click.option("--tpm", type=_FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.")
+@click.option("--tpm-ca", type=_FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
+@config_option
+@output.json_option
+def device(
+    site: str,
+    owner: str,
+    count: int,
+    expires: int,
+    name: str,
+    host: str | None,
+    spent: int | None,
+    tpm: Path | None,
+    tpm_ca: Path | None,
+    config: Path,
+    as_json: bool,
+) -> None:
+    """Print the command that makes a machine a device. It is shown only once."""
+    if (tpm is None) != (tpm_ca is None) or (tpm and count > 1):
+        raise click.UsageError("--tpm and --tpm-ca need each other, and cannot be combined with --count")
+    endorsed, hub = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None, Hub(config)
+    own = hub.identity
+    reply = hub.ask(
+        InviteDevices(
+            site=site,
+            owner=owner,
+            device=name,
+            uses=count,
+            lifetime=expires,
+            spent=spent,
+            root=own.root,
+            bundle=own.bundle,
+        )
+    )
+    (row,) = reply.invitations
+    text = Invitation(
+        fleet=own.certificate.fleet,
+        ca=pin(hub.ca),
+        expires=row.expires,
+        hub=hub_url(host, hub_address(hub.url)[1]) if host else hub.url,
+        token=endorsed.bind(reply.token) if endorsed else reply.token,
+        root=pin(own.authority_key, own.root),
+    ).to_text()
+    if as_json:
+        output.print_json({"invitation": text, "label": row.label, "site": row.site, "expires": row.expires})
+        return
+    devices = "the device" if count == 1 else f"up to {count} devices"
+    click.echo(f"Run this on {devices}, with --data PATH for the training data:", err=True)
+    print(f"sudo fleetfed join {text}", flush=True)
+    click.echo(
+        f"It is for the site {row.site}, until {output.when(row.expires)}. To cancel it: fleetfed revoke {row.label}",
+        err=True,
+    )
+
+
+@invite.command(name="list", epilog=output.example("fleetfed invite list"))
+@config_option
+@output.json_option
+def list_(config: Path, as_json: bool) -> None:
+    """List the invitations for devices."""
+    rows = Hub(config).ask(ListEnrollments()).invitations
+    if as_json:
+        output.print_json({"invitations": rows})
+        return
+    output.table(
+        ("label", "site", "owner", "state", "used>", "expires"),
+        ((r.label, r.site, r.owner, r.state, f"{r.used} of {r.uses}", output.when(r.expires)) for r in rows),
+        empty="no invitations",
+    )
+
+
+@invite.command(
+    epilog=output.example(
+        "fleetfed invite gateway --site north", "fleetfed invite gateway --site south --broker south.example.org"
+    )
+)
+@click.option("--site", required=True, help="Name of the site.")
+@click.option(
+    "--upstream", default="", metavar="SITE", help="Send sums to this site's gateway, not to the coordinator."
+)
+@click.option(
+    "--broker", default="", metavar="HOST[:PORT]", help="Also run a broker, which devices reach by this name."
+)
+@_replace_option
+@_file_options
+def gateway(
+    site: str, upstream: str, broker: str, replace: bool, out: Path | None, config: Path, directory: Path, as_json: bool
+) -> int:
+    """Add a site, and write the invitation of its gateway."""
+    keyring, now = _open(directory, config), unix_ms()
+    live = {each.site: each for each in _live(keyring, MemberRole.GATEWAY)}
+    upstream = upstream or (live[site].upstream if site in live else CLOUD_SITE)
+    NewMember(id=f"g-{site}", role=MemberRole.GATEWAY, site=site, upstream=upstream).check()
+    if upstream not in (CLOUD_SITE, *live):
+        raise ConfigError(f"the upstream site {upstream} has no gateway. Invite that one first")
+    out, old = require_new(out or Path(f"{site}.invitation"), "--out"), Network.load(directory).brokers.get(site)
+    host, port = (old.host, old.port) if old and not broker else broker_address(broker, _BROKER_PORT)
+    replaced = _replaced([live[site]] if site in live else [], replace) + ([old.id] if old else [])
+    problem = _revoke(keyring, replaced, config)
+    members = [invitations.issue_broker(keyring, site, [host], port, now=now)] if host else []
+    members.append(invitations.issue(keyring, f"g-{site}", MemberRole.GATEWAY, site=site, upstream=upstream, now=now))
+    return _finish(keyring, members, out, config, as_json, problem)
+
+
+@invite.command(epilog=output.example("fleetfed invite operator alice", "fleetfed invite operator bob --viewer"))
+@click.argument("name", metavar="ID")
+@click.option("--viewer", is_flag=True, help="Allow only reading.")
+@click.option("--site", default=CLOUD_SITE, help="Allow only reading, and quarantining this site's devices.")
+@_file_options
+def operator(name: str, viewer: bool, site: str, out: Path | None, config: Path, directory: Path, as_json: bool) -> int:
+    """Write the invitation of a person who operates or watches the fleet."""
+    keyring, role = _open(directory, config), MemberRole.VIEWER if viewer else MemberRole.OPERATOR
+    if name.startswith("d-"):
+        raise ConfigError(f"{name}: IDs that start with d- are reserved for devices. Choose another ID")
+    wanted = NewMember(id=name, role=role, site=site).check()
+    out = require_new(out or Path(f"{name}.invitation"), "--out")
+    return _finish(keyring, keyring.issue([wanted], now=unix_ms()), out, config, as_json)
+
+
+@invite.command(epilog=output.example("fleetfed invite coordinator --replace --model digits"))
+@coordinator_options
+@_replace_option
+@_file_options
+def coordinator(
+    model: str, validation: Path | None, replace: bool, out: Path | None, config: Path, directory: Path, as_json: bool
+) -> int:
+    """Write the invitation of a new coordinator identity.
+
+    On the same host, the coordinator keeps its models and history. On another one, restore a backup.
+    """
+    keyring, inputs = _open(directory, config), read_inputs(model, validation)
+    out = require_new(out or Path("coordinator.invitation"), "--out")
+    replaced = _replaced(_live(keyring, MemberRole.COORDINATOR), replace)
+    member = invitations.issue(keyring, "coordinator", MemberRole.COORDINATOR, now=unix_ms())
+    return _finish(keyring, [member], out, config, as_json, _revoke(keyring, replaced, config), inputs)
+
+
+@invite.command(epilog=output.example("fleetfed invite hub --hub hub.example.org"))
+@hub_options
+@_file_options
+def hub(
+    hosts: tuple[str, ...],
+    port: int,
+    broker_port: int,
+    broker: str,
+    out: Path | None,
+    config: Path,
+    directory: Path,
+    as_json: bool,
+) -> int:
+    """Write the invitation of a new hub identity, without a gateway.
+
+    On the same host, the hub keeps its device registry. Run `fleetfed keys publish` once it has joined.
+    """
+    keyring, out = Keyring.load(directory), require_new(out or Path("hub.invitation"), "--out")
+    operator_of_fleet(config, keyring.fleet)
+    members = invitations.issue_hub(keyring, hosts, port, broker_address(broker, broker_port), now=unix_ms())
+    code = _finish(keyring, members, out, None, as_json)
+    if not as_json:
+        print(f'Then check that {config} has hub = "{hub_url(hosts[0], port)}", and run `fleetfed keys publish`.')
+    return code
+
+
+def _open(directory: Path, config: Path) -> Keyring:
+    keyring = Keyring.load(directory)
+    operator_of_fleet(config, keyring.fleet)
+    if not Network.load(directory).hub:
+        raise ConfigError(f"the fleet in {directory} has no hub. Add one with `fleetfed invite hub`")
+    return keyring
+
+
+def _live(keyring: Keyring, role: MemberRole) -> list[IssuedIdentity]:
+    return [each for each in keyring.members if each.role is role and not each.revoked]
+
+
+def _replaced(current: Sequence[IssuedIdentity], replace: bool) -> list[str]:
+    if current and not replace:
+        raise ConfigError(f"{current[0].id} already has this role. Pass --replace to revoke it")
+    return [each.id for each in current]
+
+
+def _revoke(keyring: Keyring, names: Sequence[str], config: Path) -> str:
+    """Revoke the identities that an invitation replaces; return what is left to do."""
+    result = revoke_members(keyring, names, config) if names else None
+    return "" if result is None or result.delivered else result.detail
+
+
+def _finish(
+    keyring: Keyring,
+    members: Sequence[IssuedIdentity],
+    out: Path,
+    config: Path | None,
+    as_json: bool,
+    problem: str = "",
+    inputs: Mapping[str, bytes] = {},
+) -> int:
+    """Write the invitation, update the hub of ``config``, and print what to run."""
+    missing = update_trust(keyring, members, now=unix_ms())
+    invitations.write_invitation(keyring, members, out, now=unix_ms(), inputs=inputs)
+    try:
+        if config is not None:
+            Hub(config).update(keyring)
+    except FleetFedError as error:
+        problem += f" The broker does not admit the member yet: {error}. To try again, run: fleetfed keys publish"
+    ids, problem = [each.id for each in members], problem.strip()
+    if as_json:
+        output.print_json({"file": out, "ids": ids, "detail": problem, "missing": missing})
+    else:
+        name = shlex.quote(str(out))
+        command = f"fleetfed join {name}" if members[0].role.is_operator else f"ssh HOST sudo fleetfed join - < {name}"
+        print(f"{out} contains the private keys of {' and '.join(ids)}. Use it within 7 days, then delete it:")
+        print(f"  {command}")
+        print_missing(missing)
+        if problem:
+            click.echo(problem, err=True)
+    return output.EXIT_FAILED if problem or missing else 0

@@ -1,0 +1,33 @@
+"""Run services without systemd, as a container does."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Sequence
+
+from fleetfed.cli.join.services import LocalService
+
+
+def run(services: Sequence[LocalService]) -> int:
+    """Run services until one exits, or until SIGTERM or SIGINT; return the exit code."""
+    commands = [each.command() for each in services]
+    if len(commands) == 1:
+        os.execv(commands[0][0], commands[0])  # noqa: S606 - our own program
+    children: list[subprocess.Popen[bytes]] = []
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        children.extend(map(subprocess.Popen, commands))
+        while True:
+            # As a container's first process, this one also inherits orphans.
+            pid, status = os.wait()
+            if any(each.pid == pid for each in children):
+                return max(1, os.waitstatus_to_exitcode(status))
+    except KeyboardInterrupt:
+        return 0
+    finally:
+        # A gateway needs its broker to say goodbye.
+        for child in reversed(children):
+            child.terminate()
+            child.wait()

@@ -1,0 +1,150 @@
+"""Issue the identities of servers and operators, and pack each machine's share into an invitation."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import tomli_w
+
+from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
+from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
+from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, BrokerEntry, Network
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
+from fleetfed.shared.clock import DAY
+from fleetfed.shared.node.hub_client import hub_address, hub_url
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust.identity import KEY_FILE, TRUST_DIRECTORY
+from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, pin
+from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.wire.messages import Mode
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+LIFETIME: Final = 7 * DAY
+_LOCAL: Final = "localhost"
+"""The name by which services on one machine reach each other. Its public name may lead to a firewall."""
+
+
+def issue(keyring: Keyring, name: str, role: MemberRole, *, now: int, **fields: Any) -> IssuedIdentity:
+    """Issue an identity as ``name``, or as ``name-2`` and so on. The errors are those of `Keyring.issue`."""
+    taken = {each.id for each in keyring.members}
+    names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+    free = next(each for each in names if each not in taken)
+    return keyring.issue([NewMember(id=free, role=role, **fields)], now=now)[0]
+
+
+def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *, now: int) -> IssuedIdentity:
+    """Issue the identity of a site's broker, and record that members reach it at the first of ``hosts``."""
+    name = "broker" if site == CLOUD_SITE else f"b-{site}"
+    member, key = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL), now=now), SigningKey.generate()
+    key.save(keyring.identity_directory(member.id) / KEY_FILE)
+    _record(keyring, {site: BrokerEntry(host=hosts[0], port=port, id=member.id, key=key.public.hex())})
+    return member
+
+
+def issue_hub(
+    keyring: Keyring, hosts: Sequence[str], port: int, broker: tuple[str, int], *, now: int
+) -> list[IssuedIdentity]:
+    """Issue the identities of a hub, and record its addresses.
+
+    Args:
+        keyring: The key directory.
+        hosts: The hub's names. Members connect to the first.
+        port: The port of the enrollment service.
+        broker: The host and port of an existing broker. With an empty host, the hub runs a broker on that port.
+        now: Unix milliseconds.
+    """
+    enroller = issue(keyring, "enroller", MemberRole.ENROLLER, hosts=(*hosts, _LOCAL), now=now)
+    _record(keyring, {CLOUD_SITE: BrokerEntry(host=broker[0], port=broker[1])}, hub=hub_url(hosts[0], port))
+    return [enroller] if broker[0] else [enroller, issue_broker(keyring, CLOUD_SITE, hosts, broker[1], now=now)]
+
+
+def _record(keyring: Keyring, brokers: dict[str, BrokerEntry], hub: str = "") -> None:
+    old = Network.load(keyring.directory)
+    write_atomic(keyring.directory / NETWORK, replace(old, hub=hub or old.hub, brokers=old.brokers | brokers).to_toml())
+
+
+def write_invitation(
+    keyring: Keyring, members: Sequence[IssuedIdentity], path: Path, *, now: int, inputs: Mapping[str, bytes] = {}
+) -> None:
+    """Write the invitation of one machine, and delete its members' private keys from the key directory.
+
+    Args:
+        keyring: The key directory, whose trust metadata lists the members.
+        members: What the machine runs, in the order of starting.
+        path: The file to write.
+        now: Unix milliseconds.
+        inputs: A coordinator's ``model.*`` and ``validation.*`` files, by name.
+    """
+    network, ca = Network.load(keyring.directory), (keyring.directory / "tls" / "infra.crt").read_bytes()
+    services = []
+    for member in members:
+        directory = keyring.identity_directory(member.id)
+        paths = (each for each in directory.rglob("[!.]*") if each.is_file())
+        files = {f"identity/{each.relative_to(directory)}": each.read_bytes() for each in paths}
+        # A broker's file lists the CAs of its clients, but only this one may certify the hub.
+        files["identity/tls/ca.pem"] = ca
+        settings = member_settings(member, network, members)
+        if member.role is MemberRole.ENROLLER:
+            files |= {f"authority/{name}": data for name, data in public_files(keyring).items()}
+        elif member.role is MemberRole.COORDINATOR:
+            files |= inputs
+            settings |= _training_settings(keyring, inputs)
+        services.append(
+            ServiceFiles(
+                service="operator" if member.role.is_operator else member.role.value,
+                id=member.id,
+                site=next((site for site, each in network.brokers.items() if each.id == member.id), member.site),
+                serial=member.serial,
+                files=files,
+                settings=tomli_w.dumps(settings),
+            )
+        )
+    invitation = Invitation(fleet=keyring.fleet, ca=pin(ca), expires=now + LIFETIME, services=tuple(services))
+    write_atomic(path, invitation.to_text().encode(), b"\n", mode=0o600)
+    for directory in (keyring.identity_directory(member.id) for member in members):
+        for key in (directory / KEY_FILE, directory / "tls" / "key.pem", *directory.glob(f"{TRUST_DIRECTORY}/*.key")):
+            key.unlink()
+
+
+def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[IssuedIdentity] = ()) -> dict[str, Any]:
+    """Return the configuration with which a member connects. The members in ``machine`` are on its host."""
+
+    def broker(site: str) -> dict[str, Any]:
+        entry = network.brokers[network.broker_site(site)]
+        return {"host": _LOCAL if any(each.id == entry.id for each in machine) else entry.host, "port": entry.port}
+
+    base: dict[str, Any] = {"identity": "identity", "state": "state"}
+    _, hub_port = hub_address(network.hub)
+    match member.role:
+        case MemberRole.ENROLLER:
+            return base | {"authority": "authority", "port": hub_port}
+        case MemberRole.BROKER:
+            site, entry = next(each for each in network.brokers.items() if each[1].id == member.id)
+            hub = {"hub": hub_url(_LOCAL, hub_port), "every": 3.0} if site == CLOUD_SITE else {"hub": network.hub}
+            return base | hub | {"port": entry.port}
+        case MemberRole.GATEWAY:
+            own, above = broker(member.site), broker(member.upstream)
+            upstream = {"site": member.upstream, **({} if above == own else {"broker": above})}
+            return base | {"broker": own, "upstream": upstream}
+        case MemberRole.COORDINATOR:
+            return base | {"broker": broker(CLOUD_SITE)}
+        case _:
+            return {"identity": "identity", "hub": network.hub, "broker": broker(CLOUD_SITE)}
+
+
+def _training_settings(keyring: Keyring, inputs: Mapping[str, bytes]) -> dict[str, Any]:
+    """Return the coordinator's settings for its files, and for rounds that meet the policy."""
+    policy = owners_of(keyring).policy
+    aggregation = {"minimum_cohort": policy.minimum_cohort} if Mode.SECURE in policy.modes else {"mode": "plain"}
+    settings: dict[str, Any] = {"rounds": {"aggregation": aggregation}}
+    for name in inputs:
+        if name.startswith("validation"):
+            settings["validation"] = {"path": name}
+        elif name != "model.card":
+            settings["model"] = {"file": name}
+    return settings

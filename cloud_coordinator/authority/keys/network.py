@@ -1,0 +1,60 @@
+"""``network.toml`` in the key directory: the addresses of the hub and of the brokers."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final
+
+import tomli_w
+
+from fleetfed.shared import config
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+NETWORK: Final = "network.toml"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerEntry:
+    """A broker.
+
+    Attributes:
+        host, port: The address that members connect to.
+        id: Its identity; empty for a broker that somebody else runs.
+        key: The public key with which it asks the hub for its access list, in hex.
+    """
+
+    host: str
+    port: int
+    id: str = ""
+    key: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Network:
+    """The addresses of a fleet. They are empty if it has no hub.
+
+    Attributes:
+        hub: The URL of the enrollment service.
+        brokers: The brokers by site. That of the cloud site also serves every site that has none.
+    """
+
+    hub: str = ""
+    brokers: dict[str, BrokerEntry] = field(default_factory=dict)
+
+    @classmethod
+    def load(cls, directory: Path) -> Network:
+        """Read the file in a directory, if there is one.
+
+        Raises:
+            ConfigError: The file is invalid.
+        """
+        return config.load(cls, directory / NETWORK) if (directory / NETWORK).exists() else cls()
+
+    def to_toml(self) -> bytes:
+        """Return the content of the file."""
+        return tomli_w.dumps(asdict(self)).encode()
+
+    def broker_site(self, site: str) -> str:
+        """Return the key in `brokers` of the broker that serves a site."""
+        return site if site in self.brokers else CLOUD_SITE

@@ -1,0 +1,60 @@
+"""An operator's commands to the hub: invite, list, move and revoke devices, and update the authority's files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.sdk.client.control import OperatorConfig
+from fleetfed.shared.control.errors import CommandFailedError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.mqtt.tls import TlsFiles, client_context
+from fleetfed.shared.node.hub_client import HubClient
+from fleetfed.shared.trust.identity import TLS_DIRECTORY
+from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.wire.hub import HubOperation, HubReply, ImportAuthority
+
+
+class Hub:
+    """The hub that an ``operator.toml`` names.
+
+    Attributes:
+        url: Its URL.
+        identity: The operator.
+        ca: The CA certificate that servers are verified with, in PEM.
+
+    Raises:
+        ConfigError: The file or the identity is invalid, or the file names no hub.
+    """
+
+    def __init__(self, operator: Path) -> None:
+        config = OperatorConfig.load(operator)
+        if not config.hub:
+            raise ConfigError(f"{operator} has no `hub` setting. Add a hub to the fleet with `fleetfed invite hub`")
+        tls = config.identity / TLS_DIRECTORY
+        context = client_context(TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem"))
+        self.url, self.identity, self.ca = config.hub, config.load_identity(), (tls / "ca.pem").read_bytes()
+        self._client = HubClient(config.hub, context, config.broker)
+
+    @classmethod
+    def find(cls, operator: Path | None) -> Hub | None:
+        """Return the hub; None if there is no ``operator.toml``, or if it names no hub."""
+        return cls(operator) if operator is not None and OperatorConfig.load(operator).hub else None
+
+    def ask(self, operation: HubOperation, key: SigningKey | None = None) -> HubReply:
+        """Send a command that the operator signs, or ``key``.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            CommandFailedError: The signer may not give the command.
+            NoAnswerError: The hub did not answer.
+        """
+        try:
+            return self._client.ask(operation, key or self.identity.key, self.identity.encoded_certificate)
+        except RemoteProtocolError as error:
+            raise CommandFailedError(f"the hub rejected the command: {error}") from error
+
+    def update(self, keyring: Keyring) -> None:
+        """Send the key directory's public files, from which the hub makes the brokers' lists. Errors are as `ask`."""
+        self.ask(ImportAuthority(files=public_files(keyring)), keyring.signing_key)

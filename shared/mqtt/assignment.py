@@ -1,0 +1,32 @@
+"""The broker that the hub has assigned to an enrolled device. It changes when the device moves to another site."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.shared import config
+from fleetfed.shared.system.files import write_atomic
+
+_FILE: Final = "broker.toml"
+
+
+def assign_broker(identity: Path, host: str, port: int) -> None:
+    """Record the broker's address in an identity directory."""
+    path, content = identity / _FILE, f"host = {json.dumps(host)}\nport = {port}\n".encode()
+    if not path.exists() or path.read_bytes() != content:
+        write_atomic(path, content)
+
+
+def read_member_config(path: Path) -> dict[str, Any]:
+    """Read a member's TOML file. If its ``[broker]`` has no host, the assigned address is filled in.
+
+    Raises:
+        ConfigError: The file is missing or is not TOML.
+    """
+    table = config.read(path)
+    own, assigned = table.get("broker", {}), path.parent / str(table.get("identity", "identity")) / _FILE
+    if isinstance(own, dict) and "host" not in own and assigned.exists():
+        table["broker"] = config.read(assigned) | own
+    return table
