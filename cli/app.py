@@ -117,11 +117,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 @console.exit_quietly
-def run(arguments: Sequence[str] | None = None) -> int:
+def run(arguments: Sequence[str] | None = None, *, command: click.Command = cli) -> int:
     """Run a command line; return the exit code."""
     stdout = sys.stdout
     try:
-        result = cli.main(args=arguments, prog_name="fleetfed", standalone_mode=False)
+        result = command.main(args=arguments, prog_name="fleetfed", standalone_mode=False)
     except click.exceptions.Exit as error:
         return error.exit_code
     except click.ClickException as error:

@@ -19,6 +19,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from fleetfed.broker.config import BrokerConfig
+from fleetfed.broker.service import BrokerServiceConfig
+from fleetfed.cli.join.parser import make_parser as join_parser
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.cli import _parser as device_parser
@@ -299,17 +301,21 @@ def _settings_table(cls: type) -> Callable[[], str]:
 
 def service_help() -> str:
     """The ``--help`` of each command of the services that use argparse."""
-    sections = []
+    sections = ["## Options of fleetfed join", _options(join_parser()), *_epilog(join_parser())]
     for parser in (device_parser(), gateway_parser()):
         sections += [f"## {parser.prog}", *_epilog(parser)]
         (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
         for command in commands.values():
-            # argparse's own layout differs between versions of Python.
-            options = [each for each in command._actions if each.dest != "help"]
-            rows = [f"| `{', '.join(each.option_strings) or each.dest}` | {_help(each)} |" for each in options]
-            sections += [f"### {command.prog}", "\n".join(["| Option | Description |", "|---|---|", *rows])]
+            sections += [f"### {command.prog}", _options(command)]
             sections += _epilog(command)
     return "\n\n".join(sections)
+
+
+def _options(parser: argparse.ArgumentParser) -> str:
+    # argparse's own layout differs between versions of Python.
+    options = [each for each in parser._actions if each.dest != "help"]
+    rows = [f"| `{', '.join(each.option_strings) or each.dest}` | {_help(each)} |" for each in options]
+    return "\n".join(["| Option | Description |", "|---|---|", *rows])
 
 
 def _epilog(parser: argparse.ArgumentParser) -> list[str]:
@@ -328,6 +334,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "settings-gateway": _settings_table(GatewayConfig),
     "settings-coordinator": _settings_table(CoordinatorConfig),
     "settings-broker": _settings_table(BrokerConfig),
+    "settings-broker-service": _settings_table(BrokerServiceConfig),
     "settings-operator": _settings_table(OperatorConfig),
     "settings-enroll": _settings_table(EnrollConfig),
     "topics": topic_tables,

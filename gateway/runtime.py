@@ -485,6 +485,7 @@ class Gateway(Service):
                 self._handle(ev.CoordinatorsChanged(listed=frozenset(self.trust.coordinators)))
         if news:
             self._below.retain(self.site.broadcast(Broadcast.TRUST), raw)
+            self.update_status()
         return news
 
     # --- Status --------------------------------------------------------------------------------------------------

@@ -81,15 +81,15 @@ async def measure(devices: int, root: Path) -> dict[str, float]:
             await all_listed()
 
         def revoke(*members: str) -> Awaitable[None]:
-            return fleetfed("keys", "revoke", *members, "--dir", keys, *config)
+            return fleetfed("revoke", *members, "--dir", keys, *config)
 
         await all_listed()
         issue, feed = ("keys", "issue", "--role", "device", "--site", sites[0], "--dir", keys), Feed(client)
         found = {
             "keys issue, one device": await seconds(lambda number: fleetfed(*issue, f"new-{number}")),
             "broker render": await seconds(lambda _: fleetfed("broker", "render", "--keys", keys, "--out", root)),
-            "keys revoke, 1 % of the devices": await seconds(lambda _: revoke(*names[-devices // 100 :]), 1),
-            "keys revoke, one more": await seconds(lambda number: revoke(names[number])),
+            "revoke, 1 % of the devices": await seconds(lambda _: revoke(*names[-devices // 100 :]), 1),
+            "revoke, one more": await seconds(lambda number: revoke(names[number])),
             "fleet devices": await seconds(lambda _: fleetfed("fleet", "devices", *config)),
             "fleet devices --state lost": await seconds(
                 lambda _: fleetfed("fleet", "devices", "--state", "lost", *config)

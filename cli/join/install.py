@@ -25,7 +25,7 @@ from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import FLEET_FILE
-from fleetfed.shared.trust.invitation import Invitation, ServiceFiles
+from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, pin
 
 _DEVICE_SETTINGS: Final = 'identity = "identity"\nstate = "state"\n'
 _HEADING: Final = "# See docs/reference/settings.md. After a change, run `fleetfed join` again.\n"
@@ -149,7 +149,9 @@ class Installation:
 
         options, directory, identity = self._options, self.service.directory, self._config.identity
         board = options.hardware or hardware_name(directory)
-        if options.replace or not (identity / FLEET_FILE).exists():
+        token = pin(invitation.token.encode()).hex()
+        is_repeated = self._record is not None and (self._record.token, self._record.hardware) == (token, board)
+        if (options.replace and not is_repeated) or not (identity / FLEET_FILE).exists():
             device = InvitedDevice(identity, invitation, hardware=options.hardware, seal=options.tpm)
             if options.request:
                 write_atomic(options.request, device.request(), mode=0o600)
@@ -167,6 +169,7 @@ class Installation:
                 id=name,
                 settings=_DEVICE_SETTINGS,
                 hardware=board,
+                token=token,
                 tpm=options.tpm or TOKEN_MARK in invitation.token,
             )
         if self._record.hardware != board:

@@ -64,7 +64,7 @@ class JoinRecord:
     Attributes:
         fleet, ca: As in the invitation. The pin is in hex.
         id, site, serial, settings: As in `ServiceFiles`.
-        hardware: The board on which a device enrolled.
+        hardware, token: The board on which a device enrolled, and the hash of its token.
         tpm: Whether a device's key is sealed to the TPM.
         standby: Whether a coordinator waits until no other one runs.
     """
@@ -76,6 +76,7 @@ class JoinRecord:
     serial: int = 0
     settings: str
     hardware: str = ""
+    token: str = ""
     tpm: bool = False
     standby: bool = False
 

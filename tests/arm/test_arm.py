@@ -102,9 +102,9 @@ async def test_arm_gateway_produces_the_same_models_as_a_host_gateway(tmp_path: 
 def test_arm_device_enrolls_with_request_and_response_files(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
     enrollment = EnrollmentHarness(tmp_path)
-    command: tuple[str | Path, ...] = ("-m", "fleetfed.device", "enroll", "--identity", tmp_path / "identity")
+    command: tuple[str | Path, ...] = ("-m", "fleetfed.cli", "join", enrollment.invitation(), "--dir", tmp_path)
     request, answer = tmp_path / "d.request", tmp_path / "d.answer"
-    foreign.run(*command, "--hardware", "SN-1", "--token", "-", "--request", request, given=enrollment.token())
+    foreign.run(*command, "--request", request)
     answer.write_bytes(enrollment.enroller.answer(request.read_bytes(), now=unix_ms()))
     foreign.run(*command, "--response", answer)
-    assert Identity.load(tmp_path / "identity").certificate.site == "north"
+    assert Identity.load(tmp_path / "device" / "identity").certificate.site == "north"

@@ -12,6 +12,7 @@ from typing import Any, Self
 import pytest
 from fleetfed_testing.command_line import Shell
 from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.joined_hub import hub
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cli import control
@@ -20,6 +21,8 @@ from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
+
+__all__ = ["hub"]
 
 
 @pytest.fixture(scope="session")

@@ -15,12 +15,14 @@ from fleetfed.cli.app import cli, run
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError, StorageError
 
-ALL = dict(commands(cli))
+ALL = {path: command for path, command in commands(cli) if path != ("join",)}
+"""`join` has a parser of its own."""
 LEAVES = [path for path, command in ALL.items() if not isinstance(command, click.Group)]
 
 
 def test_command_tree_matches_the_expected_commands() -> None:
     assert {path[0] for path in LEAVES} == {
+        *("init", "invite", "members", "move", "revoke", "enroller"),
         "quickstart",
         "data",
         "task",
@@ -48,7 +50,6 @@ def test_command_tree_matches_the_expected_commands() -> None:
         "keys": {
             "init",
             "issue",
-            "revoke",
             "list",
             "crl",
             "extend",
@@ -138,3 +139,9 @@ def test_keyboard_interrupt_exits_with_code_130(capsys: pytest.CaptureFixture[st
 def test_an_unknown_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["rounds"]) == 2
     assert "No such command 'rounds'" in capsys.readouterr().err
+
+
+def test_help_groups_the_commands_and_shows_how_to_add_a_device() -> None:
+    text = CliRunner().invoke(cli, ["--help"]).output
+    assert [line for line in text.splitlines() if line[:1].isalpha()][2:] == ["Try:", "Set up:", "Train:", "Operate:"]
+    assert "fleetfed invite device" in text

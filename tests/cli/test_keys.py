@@ -62,10 +62,9 @@ def test_revoke_without_a_coordinator_prints_delivery_instructions(
 ) -> None:
     run(["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)])
     capsys.readouterr()
-    code, answer = call(capsys, "keys", "revoke", "d-1", "--dir", keys)
+    code, answer = call(capsys, "revoke", "d-1", "--dir", keys)
     assert (code, answer["delivered"]) == (1, False)
-    assert "keys revoke --config" in answer["detail"]
-    assert Path(answer["list"]).exists()
+    assert "run: fleetfed revoke" in answer["detail"]
     assert Path(answer["crl"]).exists()
     code, answer = call(capsys, "keys", "list", "--role", "device", "--dir", keys)
     assert answer["members"][0]["revoked"] > 0
@@ -79,13 +78,13 @@ def test_revoke_saves_the_list_if_the_coordinator_is_unreachable(
     config = tmp_path / "operator.toml"
     config.write_text(f'identity = "{keys}/identities/operator"\n[broker]\nhost = "127.0.0.1"\nport = 1\ntls = true\n')
     capsys.readouterr()
-    code, answer = call(capsys, "keys", "revoke", "nobody", "--dir", keys, "--config", config)
+    code, answer = call(capsys, "revoke", "nobody", "--dir", keys, "--config", config)
     assert (code, answer["error"]) == (2, "config")
     assert not (keys / "revocations.bin").exists()
-    code, answer = call(capsys, "keys", "revoke", "d-1", "--dir", keys, "--config", config)
+    code, answer = call(capsys, "revoke", "d-1", "--dir", keys, "--config", config)
     assert (code, answer["delivered"]) == (1, False)
-    assert "fleetfed revoke --config operator.toml" in answer["detail"]
-    assert [row["id"] for row in answer["revoked"]] == ["d-1"]
+    assert "run: fleetfed revoke" in answer["detail"]
+    assert answer["revoked"] == ["d-1"]
     assert (keys / "revocations.bin").read_bytes() == Keyring.load(keys).revocations()
 
 

@@ -193,5 +193,5 @@ def test_a_repeated_revocation_of_a_service_still_reports_missing_signatures(
 ) -> None:
     call(capsys, "keys", "issue", "c-2", "--role", "coordinator", "--dir", keys)
     vault(keys)
-    assert call(capsys, "keys", "revoke", "c-2", "--dir", keys)[1]["missing"]
-    assert call(capsys, "keys", "revoke", "--dir", keys)[1]["missing"]
+    assert call(capsys, "revoke", "c-2", "--dir", keys)[1]["missing"]
+    assert call(capsys, "revoke", "--dir", keys)[1]["missing"]

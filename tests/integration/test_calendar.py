@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import shutil
@@ -13,11 +12,13 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.command_line import run_module
+from fleetfed_testing.enrollment import create_service
 from fleetfed_testing.enrollment_process import Enrollment
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE, eventually
 
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.trust.identity import Identity
 
@@ -48,12 +49,11 @@ class Calendar:
         path.write_text(settings + path.read_text())
         await self.service.start()
         for name in ("d-01", "d-02", REVOKED):
-            token = await run_module("cli.enroll", "token", "create", "--owner", name, "--site", "north", "--json")
-            last = await asyncio.to_thread(self.service.enroll, name, json.loads(token)["tokens"][0]["token"])
+            last = await self.service.enroll(name)
         await self.fleet.start_broker()
         await self.fleet.start_again(COORDINATOR)
         await ask("round status")
-        await run_module("cli.enroll", "revoke", last)
+        await fleetfed(f"revoke {last}")
 
     async def go_to(self, day: int) -> None:
         """Stop everything, and set the date for all processes that start from now on."""
@@ -89,10 +89,9 @@ class Calendar:
 
     async def reissue(self, name: str, options: str) -> None:
         """Replace an identity in the key directory, which is where its process reads it."""
-        await fleetfed(f"keys revoke {name}")
+        await fleetfed(f"revoke {name}")
         shutil.rmtree(f"keys/identities/{name}")
         await fleetfed(f"keys issue {name} {options}")
-        await run_module("cli.enroll", "import", "--keys", "keys")
 
 
 @pytest.fixture
@@ -144,7 +143,7 @@ async def test_replacing_the_enrollment_services_key_and_then_its_state_cuts_nob
     shutil.copytree("keys/identities/e-2", "enroll/identity", dirs_exist_ok=True)
     await calendar.start()
     await ask("round status")
-    await fleetfed("keys revoke enroller")
+    await fleetfed("revoke enroller")
     await fleetfed("keys publish")
     successor = Identity.load(Path("enroll/identity")).key.public
     await eventually(lambda: all(successor.hex() in Path(n, n, "fleet.toml").read_text() for n in ("d-01", "d-02")))
@@ -154,7 +153,7 @@ async def test_replacing_the_enrollment_services_key_and_then_its_state_cuts_nob
     await fleetfed("keys add-ca e-2 --chain enroll/broker/current/ca.pem --crl enroll/broker/current/crl.pem")
     shutil.move("enroll", "lost")
     await fleetfed("keys issue e-3 --role enroller --host localhost")
-    await run_module("cli.enroll", "init", "--identity", "keys/identities/e-3", "--keys", "keys")
+    create_service(Keyring.load(Path("keys")), "e-3", Path("enroll"))
     shutil.copy("lost/enroll.toml", "enroll")
     await calendar.start()
     await calendar.make_a_version()

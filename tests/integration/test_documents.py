@@ -1,30 +1,95 @@
-"""Covers `docs/how-to/set-up.md`, `rounds.md` and `members.md`: their commands work as written."""
+"""Covers README, `docs/how-to/set-up.md`, `rounds.md` and `members.md`: their commands work as written."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import numpy as np
 import pytest
-from fleetfed_testing.documents import ROOT, File, Reader, steps
+from fleetfed_testing.documents import ROOT, Command, Reader, steps
+from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local.layout import free_port
+from fleetfed.shared import config
+from fleetfed.shared.trust.identity import Identity
+
+GUIDES = ROOT / "docs" / "how-to"
+SET_UP = list(steps(GUIDES / "set-up.md", first="## 2. Create the fleet", last="## Change settings"))
+
+
+def type_line(reader: Reader, line: str) -> str:
+    return reader.follow(Command(tuple(line.split()), line))
+
+
+def found_fleet(reader: Reader, directory: Path, *, until: int | None = None) -> list[str]:
+    """Follow the set-up guide; return the devices' IDs."""
+    examples = digits()
+    np.savez(directory / "examples.npz", x=examples.x[:300], y=examples.y[:300])
+    for step in SET_UP[:until]:
+        reader.follow(step)
+    return [Identity.load(each).certificate.id for each in sorted(directory.glob("board-*/device/identity"))]
+
+
+def test_readme_shows_the_first_six_commands_of_the_guide() -> None:
+    shown = steps(ROOT / "README.md", first="## From the demo to a real fleet", last="## Simulate in Python")
+    assert [str(step).partition("#")[0].strip() for step in shown] == [str(step) for step in SET_UP[:6]]
 
 
 @pytest.mark.slow
 @pytest.mark.smoke
+@pytest.mark.needs("mosquitto")
 def test_setup_rounds_and_members_guides_run_end_to_end(tmp_path: Path) -> None:
-    pytest.importorskip("ai_edge_litert", reason="the device trains in LiteRT")
-    guides = ROOT / "docs" / "how-to"
-    with Reader(tmp_path, port=free_port()) as reader:
+    with Reader(tmp_path) as reader:
+        device, *_ = found_fleet(reader, tmp_path)
         for step in (
-            *steps(guides / "set-up.md", first="## 2. Keys"),
-            *steps(guides / "rounds.md", first="## Watch"),
-            *steps(guides / "members.md", last="## Trust metadata"),
+            *steps(GUIDES / "rounds.md", first="## Watch"),
+            *steps(GUIDES / "members.md", last="## Join from a disk image"),
         ):
-            reader.follow(step)
-            if isinstance(step, File) and step.path == "device/device.toml":
-                examples = digits()
-                np.savez(tmp_path / "device" / "data.npz", x=examples.x[:300], y=examples.y[:300])
+            type_line(reader, str(step).replace("d-1", device).replace("devices --site north", "devices --site main"))
     assert (tmp_path / "model.tflite").read_bytes()[4:8] == b"TFL3"
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mosquitto")
+@pytest.mark.timeout(1800)
+def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_path: Path) -> None:
+    def train() -> None:
+        type_line(reader, "fleetfed round start --rounds 1")
+        type_line(reader, "fleetfed round watch --until-idle")
+        assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
+
+    def ready_at_north() -> int:
+        rows = json.loads(type_line(reader, "fleetfed fleet devices --json"))["devices"]
+        return sum((row["site"], row["state"]) == ("north", "ready") for row in rows)
+
+    with Reader(tmp_path) as reader:
+        devices = found_fleet(reader, tmp_path, until=5)
+        train()
+        type_line(reader, f"fleetfed invite gateway --site north --broker localhost:{free_port()}")
+        type_line(reader, "fleetfed join north.invitation --dir north --set broker.every=1 --run")
+        type_line(reader, f"fleetfed move {' '.join(devices)} --site north")
+        wait_until(lambda: ready_at_north() == 5)
+        train()
+
+        type_line(reader, "fleetfed invite coordinator --model digits --replace --out second")
+        reader.stop("cloud")
+        type_line(reader, "fleetfed join second --dir cloud --run")
+        reader.stop("hub")
+        # The site's broker starts from its own copy of the lists.
+        reader.stop("north")
+        type_line(reader, "fleetfed join --dir north --run")
+        ports = (
+            config.read(tmp_path / "hub" / each)["port"] for each in ("enroller/enroll.toml", "broker/broker.toml")
+        )
+        type_line(reader, "fleetfed invite hub --hub 127.0.0.1 --port {} --broker-port {} --out third".format(*ports))
+        type_line(reader, "fleetfed join third --dir hub")
+        type_line(reader, "fleetfed join --dir hub --run")
+        type_line(reader, f"fleetfed round status --timeout {PATIENCE}")
+        type_line(reader, "fleetfed keys publish")
+        type_line(reader, "fleetfed revoke")
+        train()
+
+        type_line(reader, f"fleetfed revoke {devices[0]}")
+        wait_until(lambda: f"user {devices[0]}\ntopic deny" in (tmp_path / "north/broker/state/acl").read_text())

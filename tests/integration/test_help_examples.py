@@ -21,7 +21,6 @@ from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import cli
-from fleetfed.cli.enroll.commands import cli as enroll_cli
 from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.control.errors import RejectedError
@@ -35,9 +34,7 @@ ENVIRONMENT = os.environ | {
     "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0",
     "PYTHONUNBUFFERED": "1",
 }
-LONG = re.compile(
-    r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b|^fleetfed enroller run"
-)
+LONG = re.compile(r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b")
 """Commands that pass once they have begun to report."""
 CIRCUMSTANCES = re.compile(
     "|".join(
@@ -47,7 +44,7 @@ CIRCUMSTANCES = re.compile(
             r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml"
             r"|/gateway/identity|fleet\.tar|model\.tflite|camera\.tflite|acme\.pem|viewer\.toml)"
             r"\W+(No such file|is not there|does not exist)",
-            "a token has the form OWNER|3b6a…|5e884898da",
+            "3b6a…|neither a file nor an invitation",
             r"host='localhost', port=5000",
             "access the right TPM|tpm2-tools",
             # The state of this fleet.
@@ -55,6 +52,7 @@ CIRCUMSTANCES = re.compile(
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
+            "has no `?hub|has no enrollment service",
             "no trust metadata is staged|no revocation list",
             "d-07|not a known member or serial",
             "examples have shape|not through enrollment|exists already|already exists|holds an identity already",
@@ -80,7 +78,7 @@ def helps(command: click.Command) -> Iterator[str]:
 
 
 def examples() -> list[str]:
-    texts = [*helps(cli), *helps(enroll_cli)]
+    texts = list(helps(cli))
     for program in ("fleetfed-device", "fleetfed-gateway"):
         texts.append(shell(f"{program} --help"))
         names = re.findall(r"^    ([a-z-]+)  ", texts[-1], re.MULTILINE)
@@ -113,8 +111,6 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
         "fleetfed model build digits --out . && cp digits.tflite models/cnn.tflite && cp digits.card models/cnn.card",
         "cp models/cnn.tflite models/cnn.card .",
         "fleetfed keys policy show > policy.toml",
-        "fleetfed keys issue enroller --role enroller --host localhost",
-        "fleetfed-enroll init --identity keys/identities/enroller --keys keys",
     ):
         shell(line, root)
 
@@ -122,6 +118,7 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
 def outcome(line: str, directory: Path) -> str:
     """Run an example; return its error, empty if it worked."""
     streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    line = f"env XDG_CONFIG_HOME={directory} {line}" if line.startswith("fleetfed init") else line
     with subprocess.Popen(f"exec {line}", shell=True, cwd=directory, env=ENVIRONMENT, text=True, **streams) as process:
         assert process.stdout is not None
         began = bool(LONG.match(line) and process.stdout.readline())

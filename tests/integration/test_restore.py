@@ -100,7 +100,7 @@ async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) 
         operator = ("--config", fleet.directory.path / "operator.toml")
         await fleetfed("keys", "renew", "targets", *keys)
         await fleetfed("keys", "publish", *keys, *operator)
-        await fleetfed("keys", "revoke", "d-03", *keys, *operator)
+        await fleetfed("revoke", "d-03", *keys, *operator)
         versions = (await fleet.ask(Command.ROUND_STATUS))["trust"]["versions"]
         await fleet.begin(1)
         await fleet.finished(1)

@@ -38,7 +38,7 @@ async def test_withdraw_and_revoke_in_the_fleets_directory_revoke_exactly_the_ch
         assert await command("fleet withdraw d-01", b"\n") == 0
         assert await command("fleet withdraw d-02", b"y\n") == 0
         assert await command("fleet withdraw d-03 --revoke --json") == 0
-        assert await command("keys revoke d-04") == 0
+        assert await command("revoke d-04") == 0
         active = await asyncio.to_thread(fetch_list, fleet.directory.operator)
         assert active is not None
         members = Keyring.load(fleet.directory.keys).members

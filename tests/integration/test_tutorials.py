@@ -16,14 +16,13 @@ TUTORIALS = ROOT / "docs" / "tutorials"
 
 
 @pytest.mark.needs("mosquitto")
-def test_a_device_that_moved_to_a_raspberry_pi_trains_with_the_fleet(tmp_path: Path) -> None:
+def test_a_raspberry_pi_that_has_joined_trains_with_the_fleet(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="the devices train in LiteRT")
-    status = tmp_path / "pi" / "state" / "status.json"
+    status = tmp_path / "pi" / "device" / "state" / "status.json"
     with Reader(tmp_path) as reader:
         output = [reader.follow(step) for step in steps(TUTORIALS / "raspberry-pi.md", first="## Create the fleet")]
         # Version 1 is the initial model. Each of the four rounds needs all five devices.
         wait_until(lambda: json.loads(status.read_text())["model_version"] == 5)
-    assert not (tmp_path / "fleet" / "pi").exists()
     assert "predicted:" in output[-1]
 
 

@@ -16,7 +16,7 @@ from fleetfed_testing.documents import ROOT, Command, steps
 from fleetfed_testing.sources import sources
 
 from fleetfed.cli.app import cli
-from fleetfed.cli.enroll.commands import cli as enroll
+from fleetfed.cli.join.parser import make_parser as join_parser
 from fleetfed.device.cli import _parser as device_parser
 from fleetfed.gateway.cli import make_parser as gateway_parser
 
@@ -27,8 +27,9 @@ DOCUMENTS: Final = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 PROGRAMS: Final[dict[str, Callable[[list[str]], object]]] = {
-    "fleetfed": lambda words: cli.main(words, standalone_mode=False),
-    "fleetfed-enroll": lambda words: enroll.main(words, standalone_mode=False),
+    "fleetfed": lambda words: (
+        join_parser().parse_args(words[1:]) if words[:1] == ["join"] else cli.main(words, standalone_mode=False)
+    ),
     "fleetfed-device": lambda words: device_parser().parse_args(words),
     "fleetfed-gateway": lambda words: gateway_parser().parse_args(words),
 }
@@ -50,9 +51,8 @@ def find_mistake(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Callable[[Sequence[str]], str | None]:
     """Let a program read its command line and do nothing else; return its complaint."""
-    for program in (cli, enroll):
-        for command in _with_subcommands(program):
-            monkeypatch.setattr(command, "callback", lambda **_: None)
+    for command in _with_subcommands(cli):
+        monkeypatch.setattr(command, "callback", lambda **_: None)
 
     def find(words: Sequence[str]) -> str | None:
         try:
@@ -75,6 +75,7 @@ def test_every_documented_command_is_accepted_by_the_cli_parser(
         for step in steps(document):
             if isinstance(step, Command) and step.words[0] in PROGRAMS:
                 words = tuple(itertools.takewhile(lambda word: not set(word) & set("|><;&()"), step.words))
+                words = words[:-1] if " 2> " in step.line else words
                 if mistake := find_mistake(words):
                     wrong.append(f"{document.name}: {step}: {mistake}")
         # A command within a sentence may leave out arguments, but names no option or command that is not there.

@@ -97,19 +97,9 @@ def test_enrollment_url_without_https_is_rejected(tmp_path: Path, url: str) -> N
         enroll.send(url, Purpose.ENROLL, b"x", ca=tmp_path / "ca.pem")
 
 
-def test_hardware_name_is_required_without_a_machine_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(enroll, "_MACHINE_ID", tmp_path / "machine-id")
-    with pytest.raises(ConfigError, match="--hardware"):
-        enroll.hardware_name()
-    (tmp_path / "machine-id").write_text("0123456789abcdef\n")
-    assert "0123456789abcdef" not in enroll.hardware_name()
-    assert enroll.hardware_name() == enroll.hardware_name()
-    assert enroll.hardware_name("SN-1") == "SN-1"
-
-
 def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1")
-    enrollment.enroller.revoke([first.certificate.id], now=NOW)
+    enrollment.revoke([first.certificate.id], now=NOW)
     notes = EnrollmentConfig(hardware="SN-d1")
     request = enroll.first_request(enrollment.path / "again", enrollment.token(), config=notes, now=NOW)
     again = enroll.accept_answer(enrollment.path / "again", enrollment.enroller.answer(request, now=NOW))

@@ -13,10 +13,10 @@ import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 
 from fleetfed.device.enrollment import enroll
-from fleetfed.device.enrollment.enroll import NotReachedError
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal, due
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.trust.enrollment import ANSWER
 from fleetfed.shared.trust.identity import Identity
 
@@ -85,7 +85,7 @@ def test_renewal_of_a_revoked_device_logs_advice_to_enroll_again(
     enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate = enrollment.enroll("d1", url=URL).certificate
-    enrollment.enroller.revoke([certificate.id], now=NOW)
+    enrollment.revoke([certificate.id], now=NOW)
     clock = Clock()
     done: list[Any] = []
     clock.now = due(certificate)

@@ -1,5 +1,5 @@
-"""Fixtures of the enrollment service's tests."""
+"""Fixtures of the key stores' tests."""
 
-from fleetfed_testing.enrollment import enrollment
+from fleetfed_testing.joined_hub import hub
 
-__all__ = ["enrollment"]
+__all__ = ["hub"]

@@ -54,7 +54,7 @@ def test_only_commands_that_sign_need_the_passphrase(
         assert call(capsys, "keys", command, "--dir", keys)[0] == 0
     registry = (keys / "members.json").read_bytes()
     issue = ["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)]
-    for arguments in (issue, ["keys", "revoke", "operator", "--dir", str(keys)]):
+    for arguments in (issue, ["revoke", "operator", "--dir", str(keys)]):
         assert run(arguments) == 2
         assert VARIABLE in capsys.readouterr().err
         assert (keys / "members.json").read_bytes() == registry

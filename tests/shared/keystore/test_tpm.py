@@ -9,12 +9,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.enrollment import EnrollmentHarness
+from fleetfed_testing.joined_hub import JoinedHub
 from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import wait_until
 
-from fleetfed.cli.enroll.commands import run_command
 from fleetfed.device.cli import main
+from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import signature_is_good
@@ -54,48 +54,31 @@ def use(factory: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]
     return lambda name: monkeypatch.setenv("TPM2TOOLS_TCTI", f"swtpm:path={factory / name}.sock")
 
 
-def enroll(enrollment: EnrollmentHarness, token: str, *options: str) -> int:
-    """Enroll the device ``d`` through files; return the exit code of the first step that fails."""
-    request, answer = str(enrollment.path / "request"), str(enrollment.path / "answer")
-    device = "enroll", "--identity", str(enrollment.path / "d"), "--hardware", "SN-1"
-    return (
-        main([*device, "--token", token, "--request", request, *options])
-        or run_command(["sign", request, "--out", answer, "--dir", str(enrollment.directory)])
-        or main([*device, "--response", answer])
-    )
-
-
 def test_token_and_key_work_only_with_their_own_tpm(
-    enrollment: EnrollmentHarness, factory: Path, use: Callable[[str], None], capsys: pytest.CaptureFixture[str]
+    hub: JoinedHub, factory: Path, use: Callable[[str], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
     use("own")
     assert main(["tpm"]) == 0
-    (enrollment.path / "d.tpm").write_text(capsys.readouterr().out)
+    Path("d.tpm").write_text(capsys.readouterr().out)
     use("none")
-    create = f"token create --owner ward-3 --site north --dir {enrollment.directory} --tpm {enrollment.path}/d.tpm"
-    assert run_command([*create.split(), "--tpm-ca", str(enrollment.ca)]) == 2
-    assert "no CA in" in capsys.readouterr().err
-    assert not enrollment.enroller.tokens()
-    assert run_command([*create.split(), "--tpm-ca", str(factory / "issuer.pem")]) == 0
-    token = capsys.readouterr().out
+    assert "no CA in" in hub.fails("invite device --tpm d.tpm --tpm-ca keys/tls/infra.crt")
+    assert not hub.enroller.tokens()
+    invitation = hub.invite(f"--tpm d.tpm --tpm-ca {factory}/issuer.pem")
     use("other")
-    assert enroll(enrollment, token) == 2
-    assert "tpm2_activatecredential" in capsys.readouterr().err
+    assert "tpm2_activatecredential" in hub.fails(f"join {invitation} --dir d")
     use("own")
-    assert enroll(enrollment, token) == 0
-    identity = Identity.load(enrollment.path / "d")
+    hub.run(f"join {invitation} --dir d")
+    identity = Identity.load(Path("d/device/identity"))
     assert signature_is_good(identity.certificate.public_key, b"data", identity.key.sign(b"data"))
     use("other")
     with pytest.raises(ConfigError, match="tpm2_load"):
-        Identity.load(enrollment.path / "d").key.sign(b"data")
+        Identity.load(Path("d/device/identity")).key.sign(b"data")
 
 
-def test_a_sealed_key_stays_sealed_after_a_renewal(enrollment: EnrollmentHarness, use: Callable[[str], None]) -> None:
+def test_a_sealed_key_stays_sealed_after_a_renewal(hub: JoinedHub, use: Callable[[str], None]) -> None:
     use("own")
-    assert enroll(enrollment, enrollment.token(), "--tpm") == 0
-    request, answer = str(enrollment.path / "request"), str(enrollment.path / "answer")
-    renew = "renew", "--identity", str(enrollment.path / "d")
-    assert main([*renew, "--request", request]) == 0
-    assert run_command(["sign", request, "--out", answer, "--dir", str(enrollment.directory)]) == 0
-    assert main([*renew, "--response", answer]) == 0
-    assert (enrollment.path / "d" / "signing.key").read_text().split()[1] == "tpm"
+    hub.run(f"join {hub.invite('--id d-1')} --dir d --tpm")
+    hub.enroller.move(["d-1"], "south", who="alice", now=unix_ms())
+    assert main(["renew", "--identity", "d/device/identity", "--force"]) == 0
+    assert Identity.load(Path("d/device/identity")).certificate.site == "south"
+    assert Path("d/device/identity/signing.key").read_text().split()[1] == "tpm"

@@ -12,7 +12,6 @@ from fleetfed.shared.system import extras
 
 SCRIPTS = {
     "fleetfed": ("fleetfed.cli.__main__", "click", "coordinator"),
-    "fleetfed-enroll": ("fleetfed.cli.enroll.__main__", "click", "coordinator"),
     "fleetfed-gateway": ("fleetfed.gateway.__main__", "msgpack", "gateway"),
     "fleetfed-device": ("fleetfed.device.__main__", "msgpack", "device"),
 }

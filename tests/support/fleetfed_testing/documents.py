@@ -7,7 +7,6 @@ import re
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from fleetfed.sdk.local.layout import free_port
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 ROOT: Final = Path(__file__).parents[3]
@@ -72,20 +72,18 @@ def steps(document: Path, *, first: str = "", last: str = "") -> Iterator[File |
 class Reader:
     """Follows a document in one directory on this machine, and stops its processes at the end of a ``with`` block.
 
-    Args:
-        directory: the working directory of all commands.
-        port: replaces the broker's default port.
+    The machines of a guide become directories, and their services run in the foreground.
     """
 
-    def __init__(self, directory: Path, *, port: int = 8883) -> None:
+    def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._port = port
+        self._invitation, self._invited = "", 0
         self._running: list[subprocess.Popen[bytes]] = []
         self._environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin",
             "OMP_NUM_THREADS": "1",
+            "XDG_CONFIG_HOME": str(directory / "config"),
         }
-        self._mosquitto = shutil.which("mosquitto", path=self._environment["PATH"]) is not None
 
     def __enter__(self) -> Reader:
         return self
@@ -104,38 +102,42 @@ class Reader:
         """Write a file or run a command; return the command's output unless it keeps running."""
         if isinstance(step, Command):
             return self._type(step)
-        text = step.text.replace("port = 8883", f"port = {self._port}")
-        text = text.replace('host = "mqtt.example.org"', f'host = "localhost"\nport = {self._port}')
-        (self._directory / step.path).write_text(text)
+        (self._directory / step.path).write_text(step.text)
         return ""
 
+    def stop(self, machine: str) -> None:
+        """Stop the services that run with ``--dir machine``."""
+        (process,) = (each for each in self._running if f"--dir {machine} " in str(each.args))
+        process.terminate()
+        process.wait()
+        self._running.remove(process)
+
     def _type(self, command: Command) -> str:
-        line = str(command).replace("mqtt.example.org", "localhost").replace("192.168.1.10", "127.0.0.1")
-        if "coordinator init" in line:
-            line += f" --port {self._port}"
-        match command.words[0]:
-            case "scp":
-                # Both machines share the directory.
-                pass
-            case "chown" if os.geteuid() != 0 or not self._mosquitto:
-                pass
-            case "kill":
-                # The documented command would signal every Mosquitto on this machine.
-                self._running[0].send_signal(signal.SIGHUP)
-            case "mosquitto":
-                self._start_broker(line)
-            case _ if "--keep" in command.words:
-                # After its rounds, the command explains how to stop it.
-                log = self._start(line)
-                self._wait_until(lambda: b"Ctrl-C" in log.read_bytes())
-            case _ if "run" in command.words:
-                log = self._start(line)
-                # A service that starts before its broker connects only after a later step.
-                if len(self._running) > 1:
-                    self._wait_until(lambda: b"connected to" in log.read_bytes())
+        line = re.sub(r"hub\.example\.org|192\.168\.1\.10", "127.0.0.1", str(command))
+        match command.words:
+            case ("scp", *sources, _):
+                for source in sources:
+                    if "/" in source:
+                        shutil.copy(self._directory / source, self._directory)
+            case ("fleetfed", "init", *_):
+                return self._run(f"{line} --port {free_port()} --broker-port {free_port()}")
+            case ("fleetfed", "invite", "device", "--count", count):
+                self._invitation, self._invited = self._run(line).split()[-1], int(count)
+            case ("ssh", host, "sudo", "fleetfed", "join", "-", "<", file):
+                self._serve(f"fleetfed join - --dir {host.partition('.')[0]} --run < {file}")
+            case ("sudo", "fleetfed", "join", "INVITATION", "--data", data):
+                for number in range(self._invited):
+                    self._run(f"fleetfed join {self._invitation} --dir board-{number} --data {Path(data).name}")
+                self._serve("fleetfed-device run --config board-*/device/device.toml")
+            case words if {"run", "--run"} & set(words):
+                self._serve(line.partition(" 2> ")[0])
             case _:
                 return self._run(line)
         return ""
+
+    def _serve(self, line: str) -> None:
+        log = self._start(line)
+        self._wait_until(lambda: b"connected to" in log.read_bytes())
 
     def _run(self, line: str) -> str:
         done = subprocess.run(
@@ -151,7 +153,7 @@ class Reader:
         return done.stdout
 
     def _start(self, line: str) -> Path:
-        path = self._directory / f"{len(self._running)}.log"
+        path = self._directory / f"{len(list(self._directory.glob('*.log')))}.log"
         with path.open("wb") as log:
             process = subprocess.Popen(
                 ["/bin/sh", "-c", f"exec {line}"],
@@ -162,23 +164,6 @@ class Reader:
             )
         self._running.append(process)
         return path
-
-    def _start_broker(self, line: str) -> None:
-        if not self._mosquitto:
-            # The embedded broker stands in, without the settings that need Mosquitto.
-            config = self._directory / "broker" / "broker.toml"
-            config.write_text(re.sub(r"(?m)^host = .*$", "", config.read_text()))
-            line = "fleetfed broker run -c broker/broker.toml"
-        elif os.geteuid() == 0:
-            # The user that Mosquitto would switch to cannot read the directory of a test.
-            with (self._directory / "broker" / "mosquitto.conf").open("a") as file:
-                file.write("user root\n")
-        self._start(line)
-        self._wait_until(self._broker_listens)
-
-    def _broker_listens(self) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("localhost", self._port)) == 0
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         def exited() -> bool:

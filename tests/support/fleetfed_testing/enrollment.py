@@ -6,15 +6,16 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from fleetfed.cli.enroll.commands import run_command
+from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig, EnrollmentLimits, load
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller, NewToken, create_state
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -24,14 +25,30 @@ from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.shared.audit.log import LOG, AuditEntry, read_log
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.enrollment import REQUEST
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.enrollment import EnrollRequest, Purpose
 from fleetfed_testing.waiting import eventually
 
 NOW = unix_ms()
+
+
+def import_authority(keyring: Keyring, directory: Path) -> None:
+    """Give the service in a directory the authority's files, without a connection."""
+    for name, data in public_files(keyring).items():
+        write_atomic(directory / "authority" / name, data)
+
+
+def create_service(keyring: Keyring, name: str, directory: Path) -> None:
+    """Write the directory of an enrollment service, for a fleet that was not made by `fleetfed init`."""
+    shutil.copytree(keyring.identity_directory(name), directory / "identity")
+    (directory / "enroll.toml").write_text('identity = "identity"\nstate = "state"\nauthority = "authority"\n')
+    import_authority(keyring, directory)
+    create_state(load(directory), now=unix_ms())
 
 
 class EnrollmentHarness:
@@ -50,9 +67,7 @@ class EnrollmentHarness:
         self.keyring.issue([NewMember(id="g-north", role=MemberRole.GATEWAY, site="north")], now=NOW)
         make_trust(self.keyring, now=NOW)
         self.directory = directory / "enroll"
-        identity = self.keyring.identity_directory("enroller")
-        arguments = ["init", "--identity", identity, "--keys", directory / "keys", "--dir", self.directory]
-        assert run_command([*map(str, arguments), "--json"]) == 0
+        create_service(self.keyring, "enroller", self.directory)
         self.settings: EnrollConfig = dataclasses.replace(load(self.directory), host="127.0.0.1", port=0, days=30)
         self.enroller = Enroller(self.settings)
 
@@ -66,11 +81,27 @@ class EnrollmentHarness:
         self.enroller.close()
         self.enroller = Enroller(self.settings)
 
-    def token(self, *, owner: str = "ward-3", now: int = NOW, **settings: Any) -> str:
-        """Return the text of a new enrollment token."""
-        settings.setdefault("site", "north")
-        settings.setdefault("lifetime", DAY)
-        return self.enroller.create_token(owner=owner, now=now, **settings).text
+    def new_token(self, *, owner: str = "ward-3", now: int = NOW, **settings: Any) -> NewToken:
+        """Create a token as the operator alice."""
+        own, settings = self.enroller.identity, {"site": "north", "lifetime": DAY} | settings
+        return self.enroller.create_token(owner=owner, trust=(own.root, own.bundle), who="alice", now=now, **settings)
+
+    def token(self, **settings: Any) -> str:
+        """Return the text of a `new_token`."""
+        return self.new_token(**settings).text
+
+    def invitation(self) -> str:
+        """Return an invitation for enrolling through files."""
+        ca, root = pin(self.enroller.server_ca), pin(self.keyring.authority_key, self.enroller.identity.root)
+        return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, token=self.token(), root=root).to_text()
+
+    def revoke(self, names: list[str], *, now: int = NOW) -> bytes | None:
+        """Revoke devices or tokens as the operator alice."""
+        return self.enroller.revoke(names, who="alice", now=now)
+
+    def import_authority(self) -> None:
+        """Update the service's copy of the authority's files."""
+        import_authority(self.keyring, self.directory)
 
     def request(self, name: str, token: str, *, hardware: str = "", now: int = NOW, url: str = "") -> bytes:
         """Return the first request of a device; its keys are in the directory ``name``."""

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import signal
 import sys
 from pathlib import Path
 
-from fleetfed.cli.enroll.commands import run_command
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
-from fleetfed.device.cli import main as device_command
+from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.sdk.local import layout
 from fleetfed.sdk.local.layout import BROKER, toml
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed_testing.brokers import free_port
+from fleetfed_testing.command_line import run_module
+from fleetfed_testing.enrollment import create_service
 from fleetfed_testing.local_fleet import LocalFleet
 from fleetfed_testing.waiting import PATIENCE
 
@@ -29,8 +33,6 @@ class Enrollment:
         self.directory = fleet.directory.path / "enroll"
         self.keys = fleet.directory.keys
         self.port = free_port()
-        self.ca = self.keys / "identities" / "enroller" / "tls" / "ca.pem"
-        self.publisher = fleet.directory.path / "publisher.toml"
 
     def set_up(self) -> None:
         """Set the service up as an operator does."""
@@ -38,13 +40,12 @@ class Enrollment:
         issued = keyring.issue(
             [
                 NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=("localhost",)),
-                NewMember(id="o-enroller", role=MemberRole.KEY_PUBLISHER),
             ],
             now=unix_ms(),
         )
         assert update_trust(keyring, issued, now=unix_ms()) == []
         identities = self.keys / "identities"
-        self.command("init", "--identity", identities / "enroller", "--keys", self.keys)
+        create_service(keyring, "enroller", self.directory)
         table = {
             "identity": "identity",
             "state": "state",
@@ -54,12 +55,8 @@ class Enrollment:
             "broker": {"out": "broker"},
         }
         (self.directory / "enroll.toml").write_text(toml(table))
-        self.command("files")
-        operator = {
-            "identity": str(identities / "o-enroller"),
-            "broker": {"host": layout.HOST, "port": self.fleet.port},
-        }
-        self.publisher.write_text(toml(operator))
+        operator = self.fleet.directory.operator
+        operator.write_text(f'hub = "https://localhost:{self.port}"\n{operator.read_text()}')
         path = self.fleet.directory.role(BROKER) / "broker.toml"
         own, current = identities / BROKER / "tls", self.directory / "broker" / "current"
         broker = {
@@ -75,34 +72,18 @@ class Enrollment:
         }
         path.write_text(toml(broker))
 
-    def command(self, *arguments: object) -> None:
-        assert run_command([*map(str, arguments), "--dir", str(self.directory)]) == 0
-
     async def start(self) -> None:
-        command = (sys.executable, "-P", "-m", "fleetfed.cli.enroll", "run", "--dir", str(self.directory))
+        command = (sys.executable, "-P", "-m", "fleetfed.cli", "enroller", "run", "--dir", str(self.directory))
         supervisor = self.fleet.fleet.supervisor
         running = await supervisor.start("enroller", command, pipe=True)
         await supervisor.wait_line(running, "listening on ", timeout=PATIENCE)
 
-    def enroll(self, name: str, token: str) -> str:
+    async def enroll(self, name: str) -> str:
         """Enroll a device and write the new identity into its settings."""
         # The tests' trainers read a device's number from the name of its identity directory.
         identity = self.fleet.directory.role(name) / name
-        url = f"https://localhost:{self.port}"
-        command = [
-            "enroll",
-            "--url",
-            url,
-            "--ca",
-            self.ca,
-            "--identity",
-            identity,
-            "--hardware",
-            name,
-            "--token",
-            token,
-        ]
-        assert device_command([*map(str, command)]) == 0
+        printed = await run_module("cli", "invite", "device", "--json", "--config", self.fleet.directory.operator)
+        await asyncio.to_thread(InvitedDevice(identity, parse_invitation(json.loads(printed)["invitation"])).enroll)
         settings = self.fleet.directory.config(name)
         issued = str(Path("..") / "keys" / "identities" / name)
         settings.write_text(settings.read_text().replace(f'"{issued}"', f'"{name}"'))

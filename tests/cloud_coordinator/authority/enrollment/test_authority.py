@@ -7,7 +7,7 @@ import json
 import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 
-from fleetfed.cli.enroll.commands import run_command
+from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.enrollment.authority import sign_metadata
 from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
@@ -16,10 +16,6 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire.trust import Directory
-
-
-def imported(enrollment: EnrollmentHarness) -> None:
-    assert run_command(["import", "--keys", str(enrollment.keyring.directory), "--dir", str(enrollment.directory)]) == 0
 
 
 def test_coordinator_accepts_enroller_metadata_and_bumps_its_version(enrollment: EnrollmentHarness) -> None:
@@ -31,7 +27,7 @@ def test_coordinator_accepts_enroller_metadata_and_bumps_its_version(enrollment:
     assert online.start(now=NOW)
     verifier.certificate(device.encoded_certificate, now=NOW)
 
-    enrollment.enroller.revoke([device.certificate.id], now=NOW)
+    enrollment.revoke([device.certificate.id], now=NOW)
     assert online.offer(sign_metadata(enrollment.enroller, now=NOW, days=7), now=NOW)
     trust = online.store.trust
     assert trust is not None
@@ -46,7 +42,7 @@ def test_coordinator_accepts_enroller_metadata_and_bumps_its_version(enrollment:
 def test_enroller_not_listed_by_owners_cannot_sign_metadata(enrollment: EnrollmentHarness) -> None:
     enrollment.keyring.revoke(["enroller"], now=NOW)
     update_trust(enrollment.keyring, (), now=NOW)
-    imported(enrollment)
+    enrollment.import_authority()
     with pytest.raises(ConfigError, match="does not list"):
         sign_metadata(enrollment.enroller, now=NOW, days=7)
 
@@ -57,7 +53,7 @@ def test_publish_with_file_option_writes_the_trust_bundle(
     enrollment.enroll("d1")
     capsys.readouterr()
     out = enrollment.path / "bundle.bin"
-    assert run_command(["publish", "--file", str(out), "--dir", str(enrollment.directory), "--json"]) == 0
+    assert run(["enroller", "publish", "--file", str(out), "--dir", str(enrollment.directory), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["revocations"] == 0
     assert out.stat().st_size > 1000
-    assert run_command(["publish", "--dir", str(enrollment.directory)]) == 2
+    assert run(["enroller", "publish", "--dir", str(enrollment.directory)]) == 2

@@ -17,7 +17,6 @@ from fleetfed.broker import render
 from fleetfed.broker.acl import Access, load_acl
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.inventory import load_inventory
-from fleetfed.cli.enroll.commands import run_command
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import replace_all, write_broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
@@ -97,7 +96,7 @@ async def test_a_revoked_device_cannot_connect_any_more(enrollment: EnrollmentHa
             await client.publish(TOPICS.up(MemberKind.DEVICE, name, Verb.UPDATE))
         assert {(await gateway.message()).topic.split("/")[4] for _ in range(2)} == {good, bad}
 
-        enrollment.enroller.revoke([bad], now=NOW)
+        enrollment.revoke([bad], now=NOW)
         write(enrollment, listed=listed)
         running.reload()
         await shut_out(port, enrollment.path / "bad")
@@ -140,11 +139,11 @@ def test_acl_patterns_allow_enrolled_devices_and_deny_revoked_ones(
         [NewMember(id=name, role=MemberRole.DEVICE, site="north") for name in ("d-0", "d-1")], now=NOW
     )
     enrollment.keyring.revoke(["d-0", "d-1"], now=NOW)
-    assert run_command(["import", "--keys", str(enrollment.keyring.directory), "--dir", str(enrollment.directory)]) == 0
+    enrollment.import_authority()
     names = ["d-1", "d-2", "d-3", "d-4"]
     for name in names:
         enrollment.enroll(name, device=name)
-    enrollment.enroller.revoke(["d-4"], now=NOW)
+    enrollment.revoke(["d-4"], now=NOW)
     settings = BrokerFiles(out=enrollment.path / "files", listed=listed, topic_prefix="lab")
     acl = load_acl(write_broker_files(enrollment.enroller, settings, now=NOW) / "acl")
     assert acl.patterns
@@ -178,7 +177,7 @@ def test_imported_inventory_matches_the_keyring(enrollment: EnrollmentHarness) -
 def test_id_both_enrolled_and_issued_raises_config_error(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", device="d-07")
     enrollment.keyring.issue([NewMember(id="d-07", role=MemberRole.DEVICE, site="north")], now=NOW)
-    assert run_command(["import", "--keys", str(enrollment.keyring.directory), "--dir", str(enrollment.directory)]) == 0
+    enrollment.import_authority()
     with pytest.raises(ConfigError, match="d-07"):
         write(enrollment, listed=False)
 

@@ -20,7 +20,7 @@ def test_relative_paths_resolve_against_the_service_directory(tmp_path: Path) ->
 
 
 def test_missing_config_error_suggests_the_init_command(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="fleetfed-enroll init"):
+    with pytest.raises(ConfigError, match="fleetfed join"):
         load(tmp_path)
 
 

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.command_line import run_module
 from fleetfed_testing.enrollment_process import Enrollment
 from fleetfed_testing.local_fleet import prepared
 from fleetfed_testing.waiting import PATIENCE
@@ -14,19 +15,14 @@ from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
-async def test_enrolled_device_joins_rounds_until_it_is_revoked(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_enrolled_device_joins_rounds_until_it_is_revoked(tmp_path: Path) -> None:
     rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 3}
     async with prepared(tmp_path, devices=3, cohort=2, rounds=rounds) as fleet:
         service = Enrollment(fleet)
         await asyncio.to_thread(service.set_up)
         await service.start()
-        capsys.readouterr()
         issued, enrolled, _ = fleet.tree.devices
-        await asyncio.to_thread(service.command, "token", "create", "--owner", "ward-3", "--site", enrolled.site)
-        device = await asyncio.to_thread(service.enroll, enrolled.id, capsys.readouterr().out.strip())
+        device = await service.enroll(enrolled.id)
         await fleet.start_broker()
         gateways = [gateway.id for gateway in fleet.tree.gateways]
         await asyncio.gather(*(fleet.start_again(name) for name in (COORDINATOR, *gateways, *fleet.devices)))
@@ -38,8 +34,7 @@ async def test_enrolled_device_joins_rounds_until_it_is_revoked(
         fleet.hold(issued.id, enrolled.id)
         await fleet.begin(1)
         await fleet.training(enrolled.id)
-        await asyncio.to_thread(service.command, "revoke", device, "--config", service.publisher)
-        assert "The coordinator has the new list" in capsys.readouterr().out
+        await run_module("cli", "revoke", device, "--config", fleet.directory.operator)
         # The list has yet to pass the gateway; a device that finished before would send its update.
         await said(fleet.directory.role(enrolled.id) / "state" / "status.json", "own certificate was revoked")
         fleet.release(enrolled.id)

@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, sealed
 
-from fleetfed.cloud_coordinator.authority.enrollment.authority import import_authority
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -120,24 +119,20 @@ def test_two_enrollers_on_one_store_see_the_same_devices(enrollment: EnrollmentH
         other.close()
 
 
-def test_audit_log_records_the_operator_of_enrollment_and_revocation(
-    enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("SUDO_USER", "alice")
-    enrollment.reopen()
-    unused = enrollment.enroller.create_token(owner="ward-3", site="north", lifetime=DAY, now=NOW).token
-    enrollment.enroller.revoke_token(unused.label, now=NOW)
+def test_audit_log_records_the_operator_of_enrollment_and_revocation(enrollment: EnrollmentHarness) -> None:
+    unused = enrollment.new_token().token
+    enrollment.revoke([unused.label])
     certificate = enrollment.enroll("d1", url="https://localhost").certificate
     (label,) = (token.label for token in enrollment.enroller.tokens() if token.used)
     enrollment.rejection(sealed(SigningKey.generate(), bytes(16)))
     EnrollmentConfig(url="https://localhost", hardware="SN-other").save(enrollment.path / "d1")
     enrollment.renew("d1", now=NOW + 16 * DAY)
-    enrollment.enroller.revoke([certificate.id], now=NOW + 17 * DAY)
+    enrollment.revoke([certificate.id], now=NOW + 17 * DAY)
     device = {"owner": "ward-3", "site": "north"}
     assert [(entry.who, entry.what, entry.about) for entry in enrollment.logged(tokens=True)] == [
-        ("alice", "token.create", {"token": unused.label, **device}),
+        ("alice", "token.create", {"token": unused.label, **device, "uses": 1}),
         ("alice", "token.revoke", {"token": unused.label}),
-        ("alice", "token.create", {"token": label, **device}),
+        ("alice", "token.create", {"token": label, **device, "uses": 1}),
         (certificate.id, "device.enroll", {**device, "serial": certificate.serial, "token": label}),
         (
             certificate.id,
@@ -169,11 +164,9 @@ def test_expired_token_is_rejected(enrollment: EnrollmentHarness) -> None:
 
 
 def test_revoked_token_is_rejected(enrollment: EnrollmentHarness) -> None:
-    made = enrollment.enroller.create_token(owner="ward-3", site="north", lifetime=DAY, now=NOW)
-    enrollment.enroller.revoke_token(made.token.label, now=NOW)
+    made = enrollment.new_token()
+    enrollment.revoke([made.token.label])
     assert enrollment.rejection(enrollment.request("d1", made.text)) is RejectReason.BAD_TOKEN
-    with pytest.raises(ConfigError):
-        enrollment.enroller.revoke_token(made.token.label, now=NOW)
 
 
 def test_token_of_another_owner_is_rejected(enrollment: EnrollmentHarness) -> None:
@@ -230,7 +223,7 @@ def test_key_reused_with_second_token_is_rejected_as_clone(enrollment: Enrollmen
 
 def test_key_of_revoked_device_cannot_enroll_again(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
-    enrollment.enroller.revoke([identity.certificate.id], now=NOW)
+    enrollment.revoke([identity.certificate.id], now=NOW)
     assert enrollment.rejection(sealed(identity.key, secret(enrollment.token()))) is RejectReason.CLONED_KEY
 
 
@@ -245,7 +238,7 @@ def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: 
     first = enrollment.enroll("d1")
     second = sealed(SigningKey.generate(), secret(enrollment.token()), hardware="SN-d1")
     assert enrollment.rejection(second) is RejectReason.CLONED_KEY
-    enrollment.enroller.revoke([first.certificate.id], now=NOW)
+    enrollment.revoke([first.certificate.id], now=NOW)
     answer = ANSWER.open(enrollment.enroller.answer(second, now=NOW)).body
     assert first.spent == 0
     assert answer.spent == SPENT_ALL
@@ -253,7 +246,7 @@ def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: 
 
 
 def test_token_overrides_the_spent_privacy_budget(enrollment: EnrollmentHarness) -> None:
-    enrollment.enroller.revoke([enrollment.enroll("d1").certificate.id], now=NOW)
+    enrollment.revoke([enrollment.enroll("d1").certificate.id], now=NOW)
     request = sealed(SigningKey.generate(), secret(enrollment.token(spent=40)), hardware="SN-d1")
     assert ANSWER.open(enrollment.enroller.answer(request, now=NOW)).body.spent == 40
     assert enrollment.enroll("d3", spent=7).spent == 7
@@ -329,7 +322,7 @@ def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: E
 
 def test_renewal_by_revoked_device_is_rejected(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1", url="https://localhost")
-    enrollment.enroller.revoke([identity.certificate.id], now=NOW)
+    enrollment.revoke([identity.certificate.id], now=NOW)
     request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 16 * DAY)
     assert enrollment.rejection(request, now=NOW + 16 * DAY) is RejectReason.REVOKED
 
@@ -341,7 +334,7 @@ def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) 
 def test_long_expired_certificate_is_renewed_unless_revoked(enrollment: EnrollmentHarness) -> None:
     first, revoked = (enrollment.enroll(name, url="https://localhost").certificate for name in ("d1", "d2"))
     later = NOW + 5000 * DAY
-    enrollment.enroller.revoke([revoked.id], now=later)
+    enrollment.revoke([revoked.id], now=later)
     assert enrollment.renew("d1", now=later).certificate.id == first.id
     assert enrollment.logged()[-1].what == "device.renew"
     request = enroll.renewal_request(enrollment.path / "d2", now=later)
@@ -373,37 +366,37 @@ def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHa
     first = enrollment.enroll("d1", url="https://localhost").certificate
     second = enrollment.renew("d1", now=NOW + 16 * DAY).certificate
     other = enrollment.enroll("d2").certificate
-    _, message = enrollment.enroller.revoke([first.id], now=NOW + 17 * DAY)
+    message = enrollment.revoke([first.id], now=NOW + 17 * DAY)
     assert message is not None
     body, _, by = enrollment.verifier().open(message, Revocations, kind=MessageKind.REVOCATIONS, now=NOW)
     assert (by.role, body.version, body.serials) == (Role.ENROLLER, 1, (first.serial, second.serial))
     crl = x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY))
     assert len(list(crl)) == 2
     assert enrollment.enroller.revocations_version() == 1
-    with pytest.raises(ConfigError, match="already revoked"):
-        enrollment.enroller.revoke([str(first.serial)], now=NOW)
-    _, message = enrollment.enroller.revoke([str(other.serial)], now=NOW + 17 * DAY)
+    assert enrollment.revoke([str(first.serial)]) == message
+    message = enrollment.revoke([str(other.serial)], now=NOW + 17 * DAY)
     assert own_message(message or b"", Revocations)[0].serials == (first.serial, second.serial, other.serial)
 
 
 def test_revocation_list_merges_other_lists_with_a_higher_version(enrollment: EnrollmentHarness) -> None:
-    theirs = Revocations(version=7, serials=(3, 9), for_devices=(3,))
+    enrollment.keyring.revoke([], now=NOW, active=Revocations(version=6, serials=(3,)))
+    enrollment.import_authority()
     identity = enrollment.enroll("d1")
-    _, message = enrollment.enroller.revoke([identity.certificate.id], now=NOW, others=(theirs,))
+    message = enrollment.revoke([identity.certificate.id], now=NOW)
     assert own_message(message or b"", Revocations)[0] == Revocations(
-        version=8, serials=(3, 9, identity.certificate.serial), for_devices=(3,)
+        version=8, serials=(3, identity.certificate.serial), for_devices=(3,)
     )
     short, _ = enrollment.verifier().open_revocations(short_list(message or b""), now=NOW, short=True)
     assert short == Revocations(version=8, serials=(3,))
-    _, again = enrollment.enroller.revoke([], now=NOW + 1, others=(theirs,))
+    again = enrollment.revoke([], now=NOW + 1)
     assert again == message
 
 
 def test_enroller_cannot_revoke_a_gateway(enrollment: EnrollmentHarness) -> None:
-    with pytest.raises(ConfigError, match="not enrolled here"):
-        enrollment.enroller.revoke(["g-north"], now=NOW)
-    with pytest.raises(ConfigError, match="not enrolled here"):
-        enrollment.enroller.revoke(["3"], now=NOW)
+    with pytest.raises(ConfigError, match="not enrolled at"):
+        enrollment.revoke(["g-north"], now=NOW)
+    with pytest.raises(ConfigError, match="not enrolled at"):
+        enrollment.revoke(["3"], now=NOW)
 
 
 # --- The right itself ------------------------------------------------------------------------------------------------
@@ -447,6 +440,37 @@ def test_generated_tokens_are_unique(enrollment: EnrollmentHarness) -> None:
 
 def test_device_that_the_authority_revoked_cannot_renew(enrollment: EnrollmentHarness) -> None:
     enrollment.keyring.revoke([str(enrollment.enroll("d1").certificate.serial)], now=NOW)
-    import_authority(enrollment.keyring, enrollment.settings.authority)
+    enrollment.import_authority()
     request = enroll.renewal_request(enrollment.path / "d1", now=NOW)
     assert enrollment.rejection(request, now=NOW + 20 * DAY) is RejectReason.REVOKED
+    with pytest.raises(ConfigError, match="cannot move"):
+        enrollment.enroller.move([Identity.load(enrollment.path / "d1").certificate.id], "south", who="alice", now=NOW)
+
+
+def test_moved_device_renews_for_its_new_site_even_after_the_authority_has_copied_the_list(
+    enrollment: EnrollmentHarness,
+) -> None:
+    before = enrollment.enroll("d1", url="https://localhost", spent=7)
+    for site in ("south", "north"):
+        signed = enrollment.enroller.move([before.certificate.id], site, who="alice", now=NOW)
+        listed = own_message(signed or b"", Revocations)[0]
+        enrollment.keyring.revoke([], now=NOW, active=listed)
+        enrollment.import_authority()
+        after = enrollment.renew("d1", now=NOW)
+        assert (after.certificate.id, after.certificate.site, after.spent) == (before.certificate.id, site, 7)
+        assert before.certificate.serial in listed.serials
+        assert after.certificate.serial not in listed.serials
+        before = after
+    assert not list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))
+
+
+def test_one_token_admits_twenty_indistinguishable_boards_but_no_known_board_twice(
+    enrollment: EnrollmentHarness,
+) -> None:
+    token = enrollment.token(uses=21)
+    enrollment.enroll("known", token=token)
+    assert enrollment.rejection(enrollment.request("again", token, hardware="SN-known")) is RejectReason.CLONED_KEY
+    for number in range(20):
+        enrollment.enroller.answer(enrollment.request(f"d{number}", token, hardware="image:same"), now=NOW)
+    assert [device.spent_rounds for device, _ in enrollment.enroller.devices()] == [0] * 21
+    assert enrollment.rejection(enrollment.request("late", token)) is RejectReason.SPENT_TOKEN

@@ -15,10 +15,11 @@ from fleetfed_testing.networks import PROXY_PASSWORD, PROXY_USER, proxy
 
 from fleetfed.device.cli import main
 from fleetfed.device.enrollment import enroll
-from fleetfed.device.enrollment.enroll import NotReachedError, send
+from fleetfed.device.enrollment.enroll import send
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
+from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.trust.enrollment import parse_token
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -220,5 +221,5 @@ async def test_revocation_list_is_served_without_authentication(enrollment: Enro
     identity = enrollment.enroll("d1")
     async with serving(enrollment) as (service, _):
         assert (await get(enrollment, port_of(service), "/v1/revocations"))[0] == 404
-        enrollment.enroller.revoke([identity.certificate.id], now=NOW)
+        enrollment.revoke([identity.certificate.id], now=NOW)
         assert await get(enrollment, port_of(service), "/v1/revocations") == (200, enrollment.enroller.revocations())

@@ -1,0 +1,92 @@
+"""`fleetfed init`, `invite`, `members` and `revoke`, with a real enrollment service."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.command_line import call
+from fleetfed_testing.joined_hub import JoinedHub
+
+from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory
+from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
+from fleetfed.device import config as device_config
+from fleetfed.gateway import config as gateway_config
+from fleetfed.shared.clock import unix_ms
+
+
+def acl(hub: JoinedHub, site: str = "_") -> str:
+    return broker_files(hub.enroller, site_inventory(site), now=unix_ms())["acl"].decode()
+
+
+@pytest.mark.parametrize(
+    "mistake", ["--model nothing.tflite", "--site No!", "--hub https://hub", "--broker a:b", "--out /dev/null/x"]
+)
+def test_init_with_a_mistake_creates_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], mistake: str) -> None:
+    line = f"init acme --hub hub --model digits --dir {tmp_path}/a --out {tmp_path}/b {mistake}"
+    assert call(capsys, *line.split())[0] == 2
+    assert not list(tmp_path.iterdir())
+
+
+def test_key_directory_keeps_no_private_key_of_an_invited_member(hub: JoinedHub) -> None:
+    hub.run("invite gateway --site north --broker north.example")
+    hub.run("invite operator alice")
+    assert {path.parts[2] for path in Path("keys/identities").rglob("*key*")} == {"operator"}
+    assert {path.stat().st_mode & 0o777 for path in Path().glob("*.invitation")} == {0o600}
+    assert "never overwritten" in hub.fails("init acme --hub hub --model digits --dir . --out other")
+
+
+def test_invalid_commands_get_a_remedy_and_change_nothing(hub: JoinedHub) -> None:
+    label = hub.run("invite device")["label"]
+    before = hub.run("members"), hub.run("invite list")
+    for line, words in {
+        "invite device --site nort": "Sites: main",
+        "invite device --expires 1y": "such as 30m",
+        "invite device --id g-7": "must start with",
+        "invite device --id d-1 --count 2": "--count",
+        "invite device --spent many": "number of rounds",
+        "invite gateway --site main": "--replace",
+        "invite gateway --site north --upstream east": "has no gateway",
+        "invite operator d-1": "reserved",
+        "invite operator operator": "already has an identity",
+        "move g-main --site main": "not enrolled",
+        f"revoke {label} g-main nobody": "nobody is not enrolled",
+        "revoke operator": "cannot revoke itself",
+    }.items():
+        assert words in hub.fails(line)
+    assert (hub.run("members"), hub.run("invite list")) == before
+
+
+def test_site_with_its_own_broker_gets_its_devices_and_the_tier_below(hub: JoinedHub) -> None:
+    hub.run("invite gateway --site north --broker north.example:1234")
+    hub.run("invite gateway --site ward --upstream north")
+    assert "--site is required" in hub.fails("invite device")
+    hub.run(f"join {hub.invite('--site north')} --dir m")
+    hub.run("join ward.invitation --dir m")
+    device, gateway = (
+        device_config.load(Path("m/device/device.toml")),
+        gateway_config.load(Path("m/gateway/gateway.toml")),
+    )
+    for broker in (device.broker, gateway.upstream.broker):
+        assert broker is not None
+        assert (broker.host, broker.port) == ("north.example", 1234)
+    assert "acme/north/g/g-ward/" in acl(hub, "north")
+    assert "acme/north/" not in acl(hub)
+
+
+def test_one_revoke_locks_a_device_and_a_gateway_out_while_the_coordinator_is_down(hub: JoinedHub) -> None:
+    hub.run(f"join {hub.invite('--id d-1')} --dir d")
+    hub.run("invite gateway --site north --broker north.example")
+    for _ in range(2):
+        assert "run: fleetfed revoke" in hub.fails("revoke d-1 g-north", 1)
+    assert {row["id"] for row in hub.run("members")["members"] if row["revoked"]} == {"d-1", "g-north"}
+    for name in ("d-1", "g-north"):
+        assert f"user {name}\ntopic deny ff1/acme/#" in acl(hub)
+    assert "ff1" not in acl(hub, "north")
+
+
+def test_newer_invitation_replaces_a_gateways_identity_and_an_older_one_does_not(hub: JoinedHub) -> None:
+    hub.run("invite gateway --site main --replace", 1)
+    for file in ("main.invitation", "hub.invitation"):
+        assert hub.run(f"join {file} --dir hub")["services"][-1]["id"] == "g-main-2"
+    assert "user g-main\ntopic deny" in acl(hub)
