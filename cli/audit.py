@@ -19,7 +19,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.trust.identity import Identity
 
-_DEFAULTS: Final = (Path("coordinator.toml"), Path("enroll/enroll.toml"))
+_DEFAULTS: Final = (Path("coordinator.toml"), Path("enroll.toml"))
 _UNITS: Final = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
@@ -99,7 +99,7 @@ def audit(
 
     LOG is the configuration file of a coordinator or an enrollment service. It can also be a copy of audit.jsonl, with
     audit.head in the same directory; the signer of a copy is not checked. The defaults are ./coordinator.toml and
-    ./enroll/enroll.toml, if they exist and no operator.toml is named.
+    ./enroll.toml, if they exist and no operator.toml is named.
 
     The exit code is 1 if a log was tampered with. Breaks that the service recorded before --since are ignored.
     """
@@ -172,7 +172,7 @@ def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
     found: dict[Path, Identity | None] = {}
     if not paths:
         raise ConfigError(
-            "this directory contains neither coordinator.toml nor enroll/. Specify a configuration file or a log."
+            "this directory contains neither coordinator.toml nor enroll.toml. Specify a configuration file or a log."
         )
     for path in paths:
         if path.suffix != ".toml":

@@ -28,6 +28,8 @@ from fleetfed.shared.trust.identity import FLEET_FILE
 from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, pin
 
 _DEVICE_SETTINGS: Final = 'identity = "identity"\nstate = "state"\n'
+_READERS: Final = '[release]\ngroup = "fleetfed-device"\n'
+"""Under systemd, applications read the model through the device's group."""
 _HEADING: Final = "# See docs/reference/settings.md. After a change, run `fleetfed join` again.\n"
 _NEEDED: Final = {
     "device": ("encodings.idna", "fleetfed.device.enrollment.invited"),
@@ -68,7 +70,8 @@ class Installation:
             self._current = config.read(service.config_file) if service.config_file.exists() else None
         self._files = self._new_files(invitation) if invitation else None
         source = self._files or self._record
-        invited = tomllib.loads(source.settings if source else _DEVICE_SETTINGS)
+        self._invited = source.settings if source else _DEVICE_SETTINGS + ("" if options.dir else _READERS)
+        invited = tomllib.loads(self._invited)
         if declared is not None or self._current is None:
             base = merged(invited, declared or {})
         else:
@@ -167,7 +170,7 @@ class Installation:
                 fleet=invitation.fleet,
                 ca=invitation.ca.hex(),
                 id=name,
-                settings=_DEVICE_SETTINGS,
+                settings=self._invited,
                 hardware=board,
                 token=token,
                 tpm=options.tpm or TOKEN_MARK in invitation.token,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,10 +12,11 @@ from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.node.hub_client import fetch_ca
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.enrollment import ANSWER
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire.enrollment import SPENT_ALL, Purpose
+from fleetfed.shared.wire.enrollment import SPENT_ALL
 
 
 def test_keys_are_generated_once_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
@@ -92,9 +92,9 @@ def test_invalid_enrollment_response_is_rejected_and_request_stays_pending(
 
 
 @pytest.mark.parametrize("url", ["http://localhost", "localhost", "https://", "https://u@localhost"])
-def test_enrollment_url_without_https_is_rejected(tmp_path: Path, url: str) -> None:
-    with pytest.raises(ConfigError, match="https"):
-        enroll.send(url, Purpose.ENROLL, b"x", ca=tmp_path / "ca.pem")
+def test_enrollment_url_without_https_is_rejected(url: str) -> None:
+    with pytest.raises(ConfigError, match="Expected https"):
+        fetch_ca(url, bytes(16))
 
 
 def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enrollment: EnrollmentHarness) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import random
 import ssl
 import threading
@@ -91,7 +92,7 @@ def test_renewal_of_a_revoked_device_logs_advice_to_enroll_again(
     clock.now = due(certificate)
     renewal(enrollment, clock, done).step()
     assert "revoked" in caplog.text
-    assert "Enroll the device again" in caplog.text
+    assert "fleetfed join --replace" in caplog.text
     assert not done
     assert Identity.load(enrollment.path / "d1").certificate == certificate
 
@@ -132,3 +133,14 @@ def test_device_with_a_stale_clock_asks_once_per_doubt_and_the_service_decides(e
         each.step()
         each.step()
         assert [news.identity.certificate.not_after for news in done] == expected
+
+
+def test_device_learns_of_its_move_within_a_day_without_a_gateway(enrollment: EnrollmentHarness) -> None:
+    name, done = enrollment.enroll("d1", url=URL).certificate.id, list[CertificateRenewed]()
+    enrollment.enroller.move([name], "south", who="alice", now=NOW)
+    each = renewal(enrollment, Clock(), done)
+    each.step()
+    assert not done
+    os.utime(enrollment.path / "d1" / "enroll.toml", ((NOW - DAY) / 1000,) * 2)
+    each.step()
+    assert [news.identity.certificate.site for news in done] == ["south"]

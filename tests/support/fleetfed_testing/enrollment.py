@@ -90,10 +90,10 @@ class EnrollmentHarness:
         """Return the text of a `new_token`."""
         return self.new_token(**settings).text
 
-    def invitation(self) -> str:
-        """Return an invitation for enrolling through files."""
+    def invitation(self, url: str = "") -> str:
+        """Return an invitation for the service at ``url``, or for enrolling through files."""
         ca, root = pin(self.enroller.server_ca), pin(self.keyring.authority_key, self.enroller.identity.root)
-        return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, token=self.token(), root=root).to_text()
+        return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, hub=url, token=self.token(), root=root).to_text()
 
     def revoke(self, names: list[str], *, now: int = NOW) -> bytes | None:
         """Revoke devices or tokens as the operator alice."""

@@ -109,7 +109,8 @@ def test_crash_before_commit_stores_nothing_and_keeps_token_valid(
 def test_two_enrollers_on_one_store_see_the_same_devices(enrollment: EnrollmentHarness) -> None:
     other = Enroller(enrollment.settings)
     try:
-        token = other.create_token(owner="ward-3", site="north", lifetime=DAY, now=NOW).text
+        trust = other.identity.root, other.identity.bundle
+        token = other.create_token(trust=trust, who="alice", owner="ward-3", site="north", lifetime=DAY, now=NOW).text
         enrollment.enroll("d1", token=token)
         request = enrollment.request("d2", enrollment.token())
         other.answer(request, now=NOW)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 import ssl
 from pathlib import Path
 from typing import Any
@@ -13,8 +12,8 @@ import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, port_of, sealed, serving
 from fleetfed_testing.networks import PROXY_PASSWORD, PROXY_USER, proxy
 
+from fleetfed.cli.app import run
 from fleetfed.device.cli import main
-from fleetfed.device.enrollment import enroll
 from fleetfed.device.enrollment.enroll import send
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
@@ -48,17 +47,10 @@ async def get(enrollment: EnrollmentHarness, port: int, path: str) -> tuple[int,
 async def test_a_device_enrolls_and_renews_with_its_command_line(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory = enrollment.path / "device"
-    ca = enrollment.path / "ca.pem"
-    shutil.copy(enrollment.ca, ca)
+    directory = enrollment.path / "device" / "identity"
     async with serving(enrollment) as (_, url):
-        command = ["enroll", "--url", url, "--ca", ca, "--identity", directory, "--hardware", "SN-1"]
-        arguments = [*map(str, command), "--token", enrollment.token()]
-        assert await asyncio.to_thread(main, arguments) == 0
+        assert await asyncio.to_thread(run, ["join", enrollment.invitation(url), f"--dir={enrollment.path}"]) == 0
         identity = Identity.load(directory)
-        assert f"\n{identity.certificate.id} of ward-3 at north, until " in capsys.readouterr().out
-        assert await asyncio.to_thread(main, arguments) == 2
-        assert "already has an identity" in capsys.readouterr().err
         assert await asyncio.to_thread(main, ["renew", "--identity", str(directory)]) == 0
         assert "due in" in capsys.readouterr().out
         later = NOW + 19 * 86_400_000
@@ -72,15 +64,16 @@ async def test_a_device_enrolls_and_renews_with_its_command_line(
 async def test_a_device_enrolls_and_renews_through_a_proxy(
     enrollment: EnrollmentHarness, scheme: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory, secret = enrollment.path / "device", enrollment.path / "secret"
-    secret.write_text(PROXY_PASSWORD)
+    directory, secret = enrollment.path / "device" / "identity", enrollment.path / "secret"
     async with serving(enrollment) as (_, url), proxy(scheme, enrollment.path) as (port, _):
         address = f"{scheme}://{PROXY_USER}@127.0.0.1:{port}"
-        command = ["enroll", f"--url={url}", f"--ca={enrollment.ca}", f"--identity={directory}", "--hardware=SN-1"]
-        command += ["--token", enrollment.token()]
-        assert await asyncio.to_thread(main, [*command, f"--proxy={address.replace('@', ':x@')}"]) != 0
+        command = ["join", enrollment.invitation(url), f"--dir={enrollment.path}", "--timeout=0"]
+        command += [f"--set=device.broker.proxy={address}", f"--set=device.broker.proxy_password_file={secret}"]
+        for password in ("wrong", PROXY_PASSWORD):
+            secret.write_text(password)
+            assert (await asyncio.to_thread(run, command) == 0) == (password == PROXY_PASSWORD)
+        assert main(["renew", f"--identity={directory}", "--force", f"--proxy={address.replace('@', ':x@')}"]) == 2
         assert "Use --proxy-password-file" in capsys.readouterr().err
-        assert await asyncio.to_thread(main, [*command, f"--proxy={address}", f"--proxy-password-file={secret}"]) == 0
 
         later, renewed = NOW + 19 * 86_400_000, list[CertificateRenewed]()
         monkeypatch.setattr(enrollment.enroller, "answer", _at(enrollment, later))
@@ -95,32 +88,6 @@ async def test_a_device_enrolls_and_renews_through_a_proxy(
 def _at(enrollment: EnrollmentHarness, now: int) -> Any:
     answer = enrollment.enroller.answer
     return lambda data, *, purpose=None, **_: answer(data, now=now, purpose=purpose)
-
-
-async def test_rejected_enrollment_prints_reason_and_keeps_pending_request(
-    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
-) -> None:
-    token = enrollment.token()
-    enrollment.enroll("d1", token=token)
-    directory = enrollment.path / "device"
-    async with serving(enrollment) as (_, url):
-        command = [
-            "enroll",
-            "--url",
-            url,
-            "--ca",
-            enrollment.ca,
-            "--identity",
-            directory,
-            "--hardware",
-            "SN-2",
-            "--token",
-            token,
-        ]
-        assert await asyncio.to_thread(main, [*map(str, command)]) == 2
-    assert "spent_token" in capsys.readouterr().err
-    assert (directory / enroll.PENDING).exists()
-    assert not (directory / "fleet.toml").exists()
 
 
 async def test_resent_request_returns_the_same_response(enrollment: EnrollmentHarness) -> None:

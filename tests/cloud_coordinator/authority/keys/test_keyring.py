@@ -134,8 +134,7 @@ def test_revocation_list_lost_in_a_crash_is_regenerated(keyring: Keyring) -> Non
     keyring.issue([device("d-0"), device("d-1")], now=unix_ms())
     keyring.revoke(["d-0"], now=unix_ms())
     (keyring.directory / "revocations.bin").unlink()
-    with pytest.raises(ConfigError, match="already revoked"):
-        keyring.revoke(["d-0"], now=unix_ms())
+    assert not keyring.revoke(["d-0"], now=unix_ms())
     assert keyring.revocations() is not None
 
 
@@ -180,7 +179,7 @@ def test_keys_are_never_overwritten(keyring: Keyring) -> None:
 
 
 def test_missing_or_corrupt_keyring_raises_error_with_remedy(keyring: Keyring, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="keys init"):
+    with pytest.raises(ConfigError, match="fleetfed init"):
         Keyring.load(tmp_path / "elsewhere")
     path = keyring.directory / "members.json"
     path.write_text('{"members": [{"id": "d-1"}]}')
