@@ -109,12 +109,18 @@ mutants: $(VENV)/.mutants ## Run mutation tests of the security checks; ARGS=tru
 	$(BIN)/python tests/mutants/run.py $(ARGS)
 
 # These suites run serially, because their tests share one fleet.
-.PHONY: test-docker test-containers test-ansible
-test-docker: test-containers test-ansible
+.PHONY: test-docker test-containers test-kubernetes test-ansible
+test-docker: test-containers test-kubernetes test-ansible
 test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
 	$(BIN)/python -m pytest -m docker -rs tests/containers
+test-kubernetes: $(VENV)/.dev | .kubernetes ## Run the manifests on a real kubelet; needs a container engine and micromamba
+	$(BIN)/python -m pytest -m docker -rs tests/kubernetes
 test-ansible: $(VENV)/.dev ## Run the Ansible roles on four containers; needs a container engine and root
 	$(BIN)/python -m pytest -m docker -rs tests/ansible
+
+.kubernetes:
+	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --override-channels --channel conda-forge \
+		kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 etcd postgresql seaweedfs || { rm -rf $@; false; }
 
 .arm/%/usr/bin/emulated-python: tests/arm/install.sh pyproject.toml | $(VENV)/.dev
 	if command -v mmdebstrap >/dev/null; then PYTHON=$(BIN)/python tests/arm/install.sh $*; fi

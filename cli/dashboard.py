@@ -26,6 +26,9 @@ from fleetfed.shared.system.files import write_atomic
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=0, help="Port to listen on at 127.0.0.1 (0 for any free port)."
 )
+@click.option(
+    "--all-interfaces", is_flag=True, help="For a container whose port is published on 127.0.0.1. There is no TLS."
+)
 @click.option("--read-only", is_flag=True, help="Hide the controls and reject commands.")
 @click.option("--open", "open_", is_flag=True, help="Open the dashboard in a browser.")
 @click.option(
@@ -34,20 +37,26 @@ from fleetfed.shared.system.files import write_atomic
     help="Save an offline snapshot of the dashboard to this file and exit.",
 )
 @control_options
-def dashboard(port: int, read_only: bool, open_: bool, save: Path | None, config: Path, timeout: float) -> None:
+def dashboard(
+    port: int, all_interfaces: bool, read_only: bool, open_: bool, save: Path | None, config: Path, timeout: float
+) -> None:
     """Open the fleet dashboard in a browser.
 
-    The dashboard is reachable only from this machine, at the printed address. Press Ctrl-C to stop it. The rounds
-    continue.
+    By default, the dashboard is reachable only from this machine, at the printed address. Press Ctrl-C to stop it. The
+    rounds continue.
     """
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_run(config, timeout, port=port, read_only=read_only, open_=open_, save=save))
+        asyncio.run(
+            _run(config, timeout, port=port, all_interfaces=all_interfaces, read_only=read_only, open_=open_, save=save)
+        )
 
 
-async def _run(config: Path, timeout: float, *, port: int, read_only: bool, open_: bool, save: Path | None) -> None:
+async def _run(
+    config: Path, timeout: float, *, port: int, all_interfaces: bool, read_only: bool, open_: bool, save: Path | None
+) -> None:
     from fleetfed.sdk.client.dashboard import page
     from fleetfed.sdk.client.dashboard.feed import Feed
-    from fleetfed.sdk.client.dashboard.server import Dashboard
+    from fleetfed.sdk.client.dashboard.server import HOST, Dashboard
 
     async with ControlClient(operator_config(config), timeout=timeout) as client:
         if save is not None:
@@ -56,7 +65,8 @@ async def _run(config: Path, timeout: float, *, port: int, read_only: bool, open
             print(f"Saved a snapshot of the dashboard to {save}. It contains device and site names.", flush=True)
             return
         named = "" if config == find_operator_file() else str(config)
-        async with Dashboard(client, port=port, read_only=read_only, config=named) as served:
+        host = "0.0.0.0" if all_interfaces else HOST  # noqa: S104 - on request
+        async with Dashboard(client, host=host, port=port, read_only=read_only, config=named) as served:
             print(f"The dashboard is at {served.address}\nPress Ctrl-C to stop it. The rounds continue.", flush=True)
             if open_:
                 await served.open_in_browser()

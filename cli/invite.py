@@ -138,7 +138,15 @@ def invite() -> None:
 @click.option("--count", type=click.IntRange(1, MAX_USES), default=1, help="Number of devices that may use the line.")
 @click.option("--expires", type=_lifetime, default="7d", show_default=True, metavar="DURATION", help="Validity.")
 @click.option("--id", "name", default="", help="Device ID, starting with d-.  [default: derived from the device's key]")
-@click.option("--hub", "host", type=_host, metavar="HOST", help="Another of the hub's names, for the device to use.")
+@click.option(
+    "--hub",
+    "host",
+    type=_host,
+    metavar="HOST",
+    envvar="FLEETFED_HUB",
+    show_envvar=True,
+    help="Another of the hub's names, for the device to use.",
+)
 @click.option(
     "--spent",
     type=_spent,

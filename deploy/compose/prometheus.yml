@@ -9,10 +9,8 @@ scrape_configs:
     static_configs:
       - targets: ["coordinator:9464"]
         labels: {role: coordinator}
-      - targets: ["north-gateway:9465"]
-        labels: {role: gateway, site: north}
-      - targets: ["south-gateway:9465"]
-        labels: {role: gateway, site: south}
+      - targets: ["hub:9465"]
+        labels: {role: gateway, site: main}
   - job_name: prometheus
     static_configs:
       - targets: ["localhost:9090"]

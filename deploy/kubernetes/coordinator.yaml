@@ -1,60 +1,37 @@
-# The coordinator. PostgreSQL is not included. Provide a Service named `postgres`, or change the host in the settings.
+# The coordinator. Its administrators should have no access to a gateway's namespace. See docs/how-to/containers.md.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: fleetfed
+  labels: {pod-security.kubernetes.io/enforce: restricted}
+---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: coordinator
-  namespace: fleetfed
-  labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
+metadata: {name: coordinator, namespace: fleetfed}
 data:
-  coordinator.toml: |
-    identity = "/run/fleetfed/identity"
-    state = "/var/lib/fleetfed"
-    autostart = true
-
-    [broker]
-    host = "broker"
-
-    [storage]
-    # The password is in a file. libpq requires that only its owner can read it.
-    database = "postgresql+psycopg://fleetfed@postgres/fleetfed?passfile=/run/fleetfed/identity/pgpass"
-    # For a standby (docs/how-to/standby.md):
-    # blobs = "file:///var/lib/fleetfed-objects/fleet"
-
-    [model]
-    file = "/run/fleetfed/model/model.tflite"
-
-    [rounds.aggregation]
-    # The policy from `fleetfed keys init` requires this. Anything weaker needs `fleetfed keys policy set` first.
-    mode = "secure"
-    minimum_cohort = 5
-
-    [monitoring]
-    listen = "0.0.0.0:9464"
+  settings.toml: |
+    [coordinator]
+    monitoring.listen = "0.0.0.0:9464"
+    # The address and the password are in the Secret `database`. Without this line, the coordinator uses SQLite.
+    storage.database = "postgresql+psycopg:///?service=fleetfed"
+    # standby: storage.blobs = "s3://fleetfed/fleet"
+    # standby: storage.blobs_options = "/storage/s3.json"
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: coordinator
-  namespace: fleetfed
-  labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
+metadata: {name: coordinator, namespace: fleetfed}
 spec:
   # Used only for metrics, which matter most when the pod is not ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
-  ports:
-    - {name: metrics, port: 9464, targetPort: metrics}
+  ports: [{name: metrics, port: 9464}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: coordinator
-  namespace: fleetfed
-  labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
+metadata: {name: coordinator, namespace: fleetfed}
 spec:
-  # One replica, unless standby/patch.yaml makes a second one wait for PostgreSQL's lock.
-  # A StatefulSet never starts a new pod before the old one is gone.
-  replicas: 1
+  # `replicas` defaults to 1. It is not set, so that applying this file keeps a standby (docs/how-to/standby.md).
   serviceName: coordinator
   selector:
     matchLabels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
@@ -67,74 +44,77 @@ spec:
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
-        # Only for a new volume. Later, it would make the private keys in the state group-readable.
+        # Only for a new volume. Later, it would make the private keys group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      initContainers:
-        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
-        - name: unpack
-          image: fleetfed/coordinator:0.3.0
-          command: [sh, -euc]
-          args:
-            - |
-              umask 077
-              rm -rf /files/identity
-              mkdir /files/identity
-              tar --extract --file=/secret/identity.tar --directory=/files/identity --no-same-owner --no-same-permissions
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-          resources:
-            requests: {cpu: 10m, memory: 16Mi}
-            limits: {cpu: 500m, memory: 64Mi}
-          volumeMounts:
-            - {name: secret, mountPath: /secret, readOnly: true}
-            - {name: files, mountPath: /files}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
       containers:
         - name: coordinator
           image: fleetfed/coordinator:0.3.0
+          args:
+            - join
+            - /invitation/invitation
+            - --run
+            - --dir=/var/lib/fleetfed
+            - --settings=/settings/settings.toml
+            # standby: - --standby
+          env: [{name: PGSERVICEFILE, value: /storage/pg_service.conf}]
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-          ports:
-            - {name: metrics, containerPort: 9464}
-          startupProbe:
-            httpGet: {path: /healthz, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 60
-          livenessProbe:
-            httpGet: {path: /healthz, port: metrics}
-            periodSeconds: 15
-            timeoutSeconds: 10
-            failureThreshold: 3
+          ports: [{name: metrics, containerPort: 9464}]
+          startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 3, failureThreshold: 100}
+          livenessProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 15, timeoutSeconds: 10}
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 10
             timeoutSeconds: 10
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {cpu: "2", memory: 1Gi}
           volumeMounts:
-            - {name: settings, mountPath: /etc/fleetfed, readOnly: true}
-            - {name: files, mountPath: /run/fleetfed/identity, subPath: identity, readOnly: true}
-            - {name: model, mountPath: /run/fleetfed/model, readOnly: true}
+            - {name: invitation, mountPath: /invitation}
+            - {name: settings, mountPath: /settings}
+            - {name: storage, mountPath: /storage}
             - {name: state, mountPath: /var/lib/fleetfed}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: settings
-          configMap: {name: coordinator}
-        - name: secret
-          secret: {secretName: coordinator-identity, defaultMode: 0440}
-        - name: files
-          emptyDir: {medium: Memory, sizeLimit: 8Mi}
-        # The first model and its card; the policy pins them (`fleetfed keys init --model`).
-        - name: model
-          configMap: {name: coordinator-model}
-        - name: tmp
-          emptyDir: {medium: Memory, sizeLimit: 16Mi}
+        - {name: invitation, secret: {secretName: invitation, defaultMode: 0440}}
+        - {name: settings, configMap: {name: coordinator}}
+        - name: storage
+          projected:
+            defaultMode: 0440
+            sources: [{secret: {name: database, optional: true}}, {secret: {name: objects, optional: true}}]
+        - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 64Mi}}
   volumeClaimTemplates:
-    - metadata:
-        name: state
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources:
-          requests: {storage: 20Gi}
+    - metadata: {name: state}
+      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 20Gi}}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: coordinator, namespace: fleetfed}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+      ports: [{port: 9464}]
+  egress:
+    - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]
+      ports: [{port: 53, protocol: UDP}, {port: 53}]
+    # The hub's broker, PostgreSQL, and S3 at Amazon, SeaweedFS or MinIO.
+    - ports: [{port: 8883}, {port: 5432}, {port: 443}, {port: 8333}, {port: 9000}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: coordinator, namespace: fleetfed}
+spec:
+  # A drain never evicts the coordinator and its standby together.
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}

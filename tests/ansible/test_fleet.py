@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.compose_fleet import require_engine
+from fleetfed_testing.containers import require_engine
 from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
-from fleetfed_testing.compose_fleet import CONTAINERS, ComposeFleet, require_engine, run
+from fleetfed_testing.compose_fleet import ComposeFleet
+from fleetfed_testing.containers import build
 
 
 @pytest.fixture(scope="session")
 def fleet() -> Iterator[ComposeFleet]:
-    require_engine()
+    build("device", "coordinator")
     fleet = ComposeFleet()
-    run("sh", str(CONTAINERS / "standins" / "build.sh"), timeout=1800)
-    # One service per image: docker-compose 1.29 would go through all of them.
-    fleet.compose("build", "cloud-broker", "north-gateway", "north-device-1", "coordinator", timeout=3600)
-    fleet.compose("down", "--volumes", "--remove-orphans")
+    fleet.remove()
     try:
-        fleet.began = time.monotonic()
-        fleet.up()
+        fleet.compose("up", "--detach", "--no-build")
+        fleet.until("the dashboard", lambda: "The dashboard is at" in fleet.log("operator"))
         yield fleet
     finally:
-        fleet.compose("down", "--volumes", "--remove-orphans")
+        fleet.remove()
+
+
+@pytest.fixture(scope="session")
+def north(fleet: ComposeFleet) -> None:
+    """Add a second site, which stays for all later tests."""
+    build("gateway")
+    fleet.add_north()
+    fleet.wait_for_round(6)

@@ -1,4 +1,3 @@
-# Grafana's image can neither be pulled nor built where the tests run.
 services:
-  grafana:
-    profiles: [unavailable]
+  prometheus:
+    image: fleetfed/prometheus:test

@@ -1,4 +1,4 @@
-"""Covers docker-compose.yml as a reader runs it: a cloud, two sites with their own brokers, six devices.
+"""Covers docker-compose.yml as a reader runs it: an operator, a hub, a coordinator and three devices.
 
 All tests of this directory run in their order on one fleet. Times are the containers' own, so waiting is for what they
 do.
@@ -7,56 +7,69 @@ do.
 from __future__ import annotations
 
 import json
-import time
+import re
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import quote
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
-from fleetfed_testing.compose_fleet import DEVICES, ComposeFleet, run
+from fleetfed_testing.compose_fleet import SERVICES, ComposeFleet
+from fleetfed_testing.containers import HOME, build_standin, image, remove, run, start_device
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
-WATCHED = ("cloud-broker", "coordinator", "north-broker", "north-gateway", "postgres", "south-broker", "south-gateway")
-
 
 @pytest.mark.smoke
-def test_compose_up_produces_a_first_trained_model_version(fleet: ComposeFleet) -> None:
-    fleet.until("a first version", lambda: versions(fleet) >= 2)
-    print(f"first finished round {time.monotonic() - fleet.began:.1f} s after `up`")
+def test_compose_up_trains_a_model_and_serves_the_dashboard_only_with_its_token(fleet: ComposeFleet) -> None:
+    fleet.until("a first version", lambda: fleet.round()["version"] >= 2)
+    address, token = re.findall(r"(http://127.0.0.1:\d+)/#(\S+)", fleet.log("operator"))[-1]
+
+    def view(token: str) -> str:
+        with urlopen(Request(f"{address}/view", headers={"x-token": token}), timeout=60) as answer:
+            return str(answer.read().decode())
+
+    fleet.until("the round on the dashboard", lambda: "committed" in view(token))
+    with pytest.raises(HTTPError, match="403") as rejection:
+        view("wrong")
+    rejection.value.close()
 
 
-def versions(fleet: ComposeFleet) -> int:
-    """Return the coordinator's latest version; 0 while it does not answer."""
-    answer = fleet.inside("operator", "sh", "-c", "fleetfed round status --json 2>/dev/null", check=False)
-    return int(json.loads(answer).get("version", 0)) if answer.startswith("{") else 0
+@pytest.mark.parametrize("service", SERVICES[1:])
+def test_every_member_becomes_healthy_without_a_restart(fleet: ComposeFleet, service: str) -> None:
+    fleet.until(f"{service} to be healthy", lambda: fleet.health(service) == "healthy")
+    assert fleet.inspect(service)["RestartCount"] == 0
 
 
-def test_all_six_devices_contribute_to_a_round(fleet: ComposeFleet) -> None:
-    fleet.until("all devices in a round", lambda: any(r["contributors"] == 6 for r in fleet.round()["history"]))
+def test_a_device_outside_compose_trains_and_shares_its_model_until_it_is_revoked(fleet: ComposeFleet) -> None:
+    name, release = fleet.container("visitor"), f"{HOME}/device/state/release"
+    invitation = fleet.operator("invite", "device")["invitation"]
+    start_device(name, invitation, f"--volume={release}", part=1)
+    fleet.wait_for_round(4)
+    assert invitation not in fleet.inside("visitor", "cat", "/proc/1/environ")
+    (volume,) = (each["Name"] for each in fleet.inspect("visitor")["Mounts"] if each["Destination"] == release)
+    application = "docker", "run", "--rm", "--user=5:5", "--group-add=10001", f"--volume={volume}:/m:ro", image("base")
+    fleet.until("the model", lambda: run(*application, "grep", "-q", "TFL3", "/m/model.tflite", check=False) == "")
+    fleet.operator("revoke", fleet.member("visitor"))
+    fleet.wait_for_round(3)
+    fleet.until("the health check to fail", lambda: fleet.health("visitor") == "unhealthy")
+    remove(name)
 
 
-@pytest.mark.parametrize("service", [*WATCHED, *DEVICES])
-def test_every_container_is_healthy(fleet: ComposeFleet, service: str) -> None:
-    taken = fleet.until(f"{service} to be healthy", lambda: fleet.health(service) == "healthy")
-    print(f"{service} healthy, waited {taken:.0f} s")
+def test_down_and_up_keeps_the_members_and_the_model(fleet: ComposeFleet) -> None:
+    members, version = fleet.operator("members"), fleet.round()["version"]
+    fleet.compose("down")
+    fleet.compose("up", "--detach", "--build")
+    assert fleet.round()["version"] >= version
+    fleet.wait_for_round(3)
+    assert fleet.operator("members") == members
 
 
-def test_a_gateway_without_its_broker_is_not_healthy(fleet: ComposeFleet) -> None:
-    command = ("fleetfed-gateway", "status", "--config", "/etc/fleetfed/gateway.toml", "--healthy")
-    fleet.inside("south-gateway", *command)
-    broker = fleet.container("south-broker")
-    run("docker", "stop", broker)
-    try:
-        fleet.until("it to say so", lambda: "not healthy:" in fleet.inside("south-gateway", *command, check=False))
-    finally:
-        run("docker", "start", broker)
-    fleet.until("it to be well", lambda: fleet.inside("south-gateway", *command, check=False) == "")
-
-
-def test_prometheus_scrapes_the_coordinator_and_gateways(fleet: ComposeFleet) -> None:
-    up = {"coordinator:9464", "north-gateway:9465", "south-gateway:9465"}
-    fleet.until("three targets", lambda: answered(fleet, 'up{job="fleetfed"} == 1') == up)
+def test_prometheus_scrapes_the_coordinator_and_the_gateway(fleet: ComposeFleet) -> None:
+    build_standin("prometheus")
+    fleet.compose("up", "--detach", "prometheus")
+    fleet.until("Prometheus", lambda: "Server is ready" in fleet.log("prometheus"))
+    fleet.until("both targets", lambda: answered(fleet, 'up{job="fleetfed"} == 1') == {"coordinator:9464", "hub:9465"})
     fleet.until("samples", lambda: answered(fleet, 'fleetfed_rounds_total{job="fleetfed"} > 0'))
     groups = asked(fleet, "rules")["groups"]
     assert groups
@@ -73,17 +86,3 @@ def asked(fleet: ComposeFleet, path: str) -> Any:
     port = fleet.inspect("prometheus")["NetworkSettings"]["Ports"]["9090/tcp"][0]["HostPort"]
     with urlopen(f"http://127.0.0.1:{port}/api/v1/{path}", timeout=10) as answer:
         return json.load(answer)["data"]
-
-
-def test_rerunning_key_setup_preserves_existing_identities(fleet: ComposeFleet) -> None:
-    sums = "find /etc/fleetfed/identity -type f ! -name sequence -exec sha256sum {} + | sort"
-    before = fleet.inside("north-gateway", "sh", "-c", sums)
-    fleet.compose("up", "--no-build", "--no-deps", "keys")
-    assert "13 identities already existed, 0 are new" in fleet.log("keys")
-    assert fleet.inside("north-gateway", "sh", "-c", sums) == before
-
-
-def test_grafana_password_is_at_the_documented_path(fleet: ComposeFleet) -> None:
-    path = "/fleet/grafana/password"
-    password = fleet.compose("run", "--rm", "--no-deps", "--entrypoint", "cat", "keys", path).strip()
-    assert len(password) > 40

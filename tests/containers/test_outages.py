@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 from fleetfed_testing.compose_fleet import DEVICES, NORTH, ComposeFleet
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600), pytest.mark.usefixtures("north")]
 
 OUTAGE = 60.0
 
@@ -24,7 +24,7 @@ def test_site_continues_during_a_cloud_outage_and_each_update_counts_once(fleet:
     """
     fleet.pause()
     number = fleet.open_round()
-    fleet.cut("north")
+    fleet.cut()
     cut_at = time.monotonic()
     fleet.wake(*NORTH)
 
@@ -39,7 +39,7 @@ def test_site_continues_during_a_cloud_outage_and_each_update_counts_once(fleet:
     started = time.time()
     fleet.until("the round again", lambda: fleet.has_open("north-gateway", number, since=started))
     time.sleep(max(0.0, OUTAGE - (time.monotonic() - cut_at)))
-    fleet.reconnect("north")
+    fleet.reconnect()
     taken = fleet.until("the round's end", lambda: fleet.history(number))
     print(f"round {number} closed {taken:.1f} s after the uplink was back")
     row = fleet.history(number)
@@ -70,7 +70,7 @@ def test_a_gateway_that_is_killed_in_a_round_keeps_what_it_accepted(fleet: Compo
 
 def test_rounds_do_not_wait_for_a_disconnected_site(fleet: ComposeFleet) -> None:
     fleet.pause()
-    fleet.cut("south")
+    fleet.cut()
     noticed = fleet.until("the coordinator to know", lambda: fleet.round()["gateways_ready"] == 1)
     print(f"noticed {noticed:.1f} s after the cut")
     number = fleet.round()["round"]
@@ -79,37 +79,33 @@ def test_rounds_do_not_wait_for_a_disconnected_site(fleet: ComposeFleet) -> None
     print(f"three rounds of one site in {taken:.1f} s")
     of_one_site = (fleet.history(number + 1), fleet.history(number + 2))
     assert [row and row["contributors"] for row in of_one_site] == [3, 3]
-    assert [fleet.awaited()[number + each] for each in (1, 2)] == [{"north"}] * 2
-    fleet.reconnect("south")
+    assert [fleet.awaited()[number + each] for each in (1, 2)] == [{"main"}] * 2
+    fleet.reconnect()
     fleet.until("both sites", lambda: fleet.round()["gateways_ready"] == 2)
     fleet.until("a round of both", lambda: fleet.round()["history"][-1]["contributors"] == 6)
     check_the_books(fleet)
 
 
-@pytest.mark.parametrize("service", ["north-gateway", "north-broker", "cloud-broker", "coordinator", "postgres"])
+@pytest.mark.parametrize("service", ["north-gateway", "hub", "coordinator"])
 def test_fleet_resumes_full_rounds_after_a_container_is_killed(fleet: ComposeFleet, service: str) -> None:
-    before = fleet.round()["round"]
     fleet.kill(service)
-    taken = fleet.until("rounds of all", partial(all_take_part_after, fleet, before + 1))
+    taken = fleet.wait_for_round(6)
     print(f"a round of all that opened after {service} was killed was over in {taken:.1f} s")
     check_the_books(fleet)
-
-
-def all_take_part_after(fleet: ComposeFleet, number: int) -> bool:
-    return any(row["round"] > number and row["contributors"] == 6 for row in fleet.round()["history"])
 
 
 def check_the_books(fleet: ComposeFleet) -> None:
     """Each receipt of a round that awaited its site is counted, nothing without one is; all hold the latest file."""
     fleet.pause()
     # The window that coordinator and devices both still list.
-    history = {row["round"]: row["contributors"] for row in fleet.round()["history"][-20:]}
     accepted = {name: fleet.accepted(name) for name in DEVICES}
-    awaited = fleet.awaited()
+    first = max(map(min, accepted.values()))
+    history = {row["round"]: row["contributors"] for row in fleet.round()["history"][-20:] if row["round"] >= first}
+    awaited, ids = fleet.awaited(), {name: fleet.member(name) for name in DEVICES}
     for number, counted in fleet.contributors(history).items():
         with_receipt = [name for name in DEVICES if number in accepted[name]]
-        owed = {member(name) for name in with_receipt if site(name) in awaited[number]}
-        assert owed <= set(counted) <= set(map(member, with_receipt)), number
+        owed = {ids[name] for name in with_receipt if site(name) in awaited[number]}
+        assert owed <= set(counted) <= {ids[name] for name in with_receipt}, number
         assert len(set(counted)) == history[number], number
     # A device's last contribution is pending, and counts if its round made a version.
     pending = "select count(*) from devices join rounds on number = pending where version > 0"
@@ -127,10 +123,4 @@ def holds(fleet: ComposeFleet, name: str, digest: str) -> bool:
 
 
 def site(device: str) -> str:
-    return device.split("-")[0]
-
-
-def member(device: str) -> str:
-    """The id of the device in a container."""
-    place, _, number = device.split("-")
-    return f"d-{place}-{number}"
+    return "north" if device in NORTH else "main"

@@ -103,6 +103,7 @@ class Dashboard:
 
     Args:
         client: a connected client.
+        host: the address to listen on. Requests must still name this machine as localhost.
         port: the port to listen on, or 0 for any free one.
         read_only: whether the page has no buttons, and commands are rejected. That is always so for a viewer or a
             site operator.
@@ -112,12 +113,14 @@ class Dashboard:
         feed: the source of the displayed data.
     """
 
-    def __init__(self, client: ControlClient, *, port: int = 0, read_only: bool = False, config: str = "") -> None:
+    def __init__(
+        self, client: ControlClient, *, host: str = HOST, port: int = 0, read_only: bool = False, config: str = ""
+    ) -> None:
         self.feed = Feed(client)
         self.read_only = read_only or not controls_fleet(client.identity.certificate)
         self.token = secrets.token_urlsafe(24)
         self._client = client
-        self._port = port
+        self._host, self._port = host, port
         self._changes = Changes()
         self._redirects: list[Path] = []
         self._fixed = {"read_only": self.read_only, "config": config}
@@ -132,7 +135,7 @@ class Dashboard:
         self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
         await self._runner.setup()
         try:
-            await web.TCPSite(self._runner, HOST, self._port).start()
+            await web.TCPSite(self._runner, self._host, self._port).start()
         except OSError as error:
             await self._runner.cleanup()
             raise ConfigError(

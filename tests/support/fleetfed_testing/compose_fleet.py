@@ -3,50 +3,36 @@
 from __future__ import annotations
 
 import functools
+import ipaddress
 import json
-import os
 import subprocess
-import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any
 
 import msgpack
-import pytest
 
+from fleetfed_testing.containers import HOME, TAG, image, remove, run, start_device, wait_for
 from fleetfed_testing.programs import require
-from fleetfed_testing.waiting import PATIENCE
 
-ROOT = Path(__file__).parents[3]
-CONTAINERS = ROOT / "tests" / "containers"
-PROJECT = "fleetfed-test"
-DEVICES = tuple(f"{site}-device-{number}" for site in ("north", "south") for number in (1, 2, 3))
-NORTH = DEVICES[:3]
+PROJECT = "fleetfed-compose"
+PORTS = {"HUB_PORT": "28443", "BROKER_PORT": "28883", "DASHBOARD_PORT": "28765", "PROMETHEUS_PORT": "29090"}
+MAIN = ("device-1", "device-2", "device-3")
+SERVICES = ("operator", "hub", "coordinator", *MAIN)
+NORTH = tuple(f"north-{each}" for each in MAIN)
+DEVICES = (*MAIN, *NORTH)
+_OUTSIDE = ("visitor", "north-gateway", *NORTH)
+"""Containers that `docker run` starts. They reach the hub only through its published ports."""
+_SITE_NETWORK = f"{PROJECT}-north"
+_QUERY = f"""
+import json, sqlite3, sys
+print(json.dumps(sqlite3.connect("{HOME}/coordinator/state/coordinator.db").execute(sys.argv[1]).fetchall()))
+"""
 _CONTRIBUTORS = """
 import json, sys
 from fleetfed.sdk.fleet import Fleet
-fleet = Fleet("/etc/fleetfed/operator.toml")
+fleet = Fleet()
 print(json.dumps({each: fleet.request("round.contributors", round=int(each))["devices"] for each in sys.argv[1:]}))
 """
-
-
-def run(*command: str, check: bool = True, timeout: float = 120, environment: dict[str, str] | None = None) -> str:
-    """Run a command and return its output.
-
-    If it fails, the test fails; without ``check`` it may fail, and the output includes stderr.
-    """
-    done = subprocess.run(
-        command,
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-        check=False,
-        env={**os.environ, **(environment or {})},
-    )
-    if check and done.returncode:
-        pytest.fail(f"{' '.join(command)} exits {done.returncode}:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}")
-    return done.stdout + ("" if check else done.stderr)
 
 
 @functools.cache
@@ -56,38 +42,40 @@ def compose_command() -> tuple[str, ...]:
     return (require("docker-compose"),) if plugin.returncode else ("docker", "compose")
 
 
-def require_engine() -> None:
-    """Skip the test unless a container engine is running."""
-    if subprocess.run([require("docker"), "info"], capture_output=True, check=False).returncode:
-        pytest.skip("no container engine is running")
-
-
 class ComposeFleet:
-    """Control and inspect the containers: six devices at two sites, and their cloud."""
+    """Control and inspect the containers of the Compose file, and those of a second site outside it."""
 
     def __init__(self) -> None:
-        self.began = 0.0
-        self._ids: dict[str, str] = {}
+        self._ids = {name: f"{PROJECT}-{name}" for name in _OUTSIDE}
+        subnet = run("docker", "network", "inspect", "bridge", "--format={{(index .IPAM.Config 0).Subnet}}").strip()
+        host = str(ipaddress.ip_network(subnet)[1])
+        self._environment = PORTS | {"FLEETFED_HUB": host, "FLEETFED_TAG": TAG, "BASE_IMAGE": image("base")}
 
-    def compose(self, *arguments: str, timeout: float = 300) -> str:
-        files = ("-f", "docker-compose.yml", "-f", str(CONTAINERS / "override.yml"))
-        settings = {"BASE_IMAGE": "fleetfed-test/base", "PROMETHEUS_PORT": "19090"}
-        return run(
-            *compose_command(),
-            "-p",
-            PROJECT,
-            *files,
-            "--profile",
-            "demo",
-            *arguments,
-            timeout=timeout,
-            environment=settings,
+    def compose(self, *arguments: str) -> str:
+        options = "-p", PROJECT, "-f", "docker-compose.yml", "-f", "tests/containers/override.yml", "--profile", "demo"
+        self._ids = {name: self._ids[name] for name in _OUTSIDE}
+        return run(*compose_command(), *options, *arguments, timeout=1800, environment=self._environment)
+
+    def remove(self) -> None:
+        """Delete all containers, volumes and networks."""
+        remove(*map(self.container, _OUTSIDE))
+        run("docker", "network", "rm", _SITE_NETWORK, check=False)
+        self.compose("--profile", "monitoring", "down", "--volumes", "--remove-orphans", "--timeout=1")
+
+    def add_north(self) -> None:
+        """Start a site with its own broker and three devices. The engine's default network is its uplink."""
+        gateway = self.container("north-gateway")
+        file = self.operator("invite", "gateway", "--site=north", "--broker", gateway)["file"]
+        run("docker", "network", "create", "--internal", _SITE_NETWORK)
+        run(
+            *("docker", "run", "--detach", "--name", gateway, "--env", "FLEETFED_INVITATION", image("gateway")),
+            environment={"FLEETFED_INVITATION": self.inside("operator", "cat", file)},
         )
-
-    def up(self) -> None:
-        """Start the fleet, or replace the containers whose configuration has changed."""
-        self.compose("up", "--detach", "--no-build")
-        self._ids.clear()
+        run("docker", "network", "connect", _SITE_NETWORK, gateway)
+        invitation = self.operator("invite", "device", "--site=north", "--count=3")["invitation"]
+        for part, name in enumerate(map(self.container, NORTH), 1):
+            start_device(name, invitation, part=part)
+            run("docker", "network", "connect", _SITE_NETWORK, name)
 
     def container(self, service: str) -> str:
         if service not in self._ids:
@@ -117,7 +105,22 @@ class ComposeFleet:
 
     def status(self, service: str) -> dict[str, Any]:
         """Return the status file of a device or a gateway."""
-        return dict(json.loads(self.inside(service, "cat", "/var/lib/fleetfed/status.json")))
+        role = "gateway" if service == "north-gateway" else "device"
+        return dict(json.loads(self.inside(service, "cat", f"{HOME}/{role}/state/status.json")))
+
+    def member(self, device: str) -> str:
+        """Return the ID of the device in a container."""
+        return str(json.loads(self.inside(device, "cat", f"{HOME}/device/joined.json"))["id"])
+
+    def wait_for_round(self, contributors: int) -> float:
+        """Wait for the end of a round that opens from now on and has this many contributors."""
+        before = self.round()["round"]
+        return self.until(
+            f"a round of {contributors} devices",
+            lambda: any(
+                row["round"] > before and row["contributors"] == contributors for row in self.round()["history"]
+            ),
+        )
 
     def accepted(self, name: str) -> set[int]:
         """Return those of a device's last fifty rounds in which it got a receipt for its update."""
@@ -128,10 +131,9 @@ class ComposeFleet:
         status = self.status(gateway)
         return bool(status["round"] == number and status["updated"] > 1000 * since)
 
-    def query(self, query: str) -> list[list[str]]:
+    def query(self, query: str) -> list[list[Any]]:
         """Return the rows of a query of the coordinator's database."""
-        rows = self.inside("postgres", "psql", "-U", "fleetfed", "-d", "fleetfed", "-AtF", " ", "-c", query)
-        return [line.split(" ") for line in rows.splitlines()]
+        return list(json.loads(self.inside("coordinator", "python3", "-c", _QUERY, query)))
 
     def contributors(self, numbers: Iterable[int]) -> dict[int, list[str]]:
         """Return the devices that count in each of these rounds."""
@@ -144,7 +146,7 @@ class ComposeFleet:
 
     def held(self, name: str) -> str:
         """Return the SHA-256 of the model file that a device uses."""
-        path = f"/var/lib/fleetfed/models/{self.status(name)['model_sha256']}.tflite"
+        path = f"{HOME}/device/state/models/{self.status(name)['model_sha256']}.tflite"
         return self.inside(name, "sha256sum", path, check=False).split()[0]
 
     def pause(self) -> None:
@@ -166,24 +168,18 @@ class ComposeFleet:
     def health(self, service: str) -> str:
         return str(self.inspect(service)["State"].get("Health", {}).get("Status", "none"))
 
-    def services(self) -> list[str]:
-        """Return the names of all services that have a container."""
-        form = '{{.Label "com.docker.compose.service"}}'
-        label = f"label=com.docker.compose.project={PROJECT}"
-        return sorted(run("docker", "ps", "-a", "--filter", label, "--format", form).split())
-
     def awaited(self) -> dict[int, set[str]]:
         """Return the sites that each round waited for when it opened."""
-        rows = self.query("select number, encode(awaited, 'hex') from rounds")
+        rows = self.query("select number, hex(awaited) from rounds")
         gateways = {int(number): msgpack.unpackb(bytes.fromhex(packed)) for number, packed in rows}
         return {number: {name.removeprefix("g-") for name in names} for number, names in gateways.items()}
 
-    def cut(self, site: str) -> None:
-        """Disconnect a site's uplink: packets are lost, connections are not closed."""
-        run("docker", "network", "disconnect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-gateway"))
+    def cut(self) -> None:
+        """Disconnect the north's uplink: packets are lost, connections are not closed."""
+        run("docker", "network", "disconnect", "bridge", self.container("north-gateway"))
 
-    def reconnect(self, site: str) -> None:
-        run("docker", "network", "connect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-gateway"))
+    def reconnect(self) -> None:
+        run("docker", "network", "connect", "bridge", self.container("north-gateway"))
 
     def kill(self, service: str) -> None:
         """Kill a container with SIGKILL, and start it again."""
@@ -193,12 +189,7 @@ class ComposeFleet:
     def log(self, service: str) -> str:
         return run("docker", "logs", self.container(service), check=False)
 
-    def until(self, what: str, condition: Callable[[], Any], seconds: float = 3 * PATIENCE) -> float:
+    def until(self, what: str, condition: Callable[[], object]) -> float:
         """Wait until a condition holds; return how long it took, in seconds."""
-        began = time.monotonic()
-        while not condition():
-            if time.monotonic() - began > seconds:
-                logs = "\n".join(f"--- {each}\n{self.log(each)[-2000:]}" for each in ("coordinator", "north-gateway"))
-                pytest.fail(f"{what}: not within {seconds:.0f} s\n{logs}")
-            time.sleep(0.2)
-        return time.monotonic() - began
+        names = *SERVICES[:4], *_OUTSIDE[:3]
+        return wait_for(what, condition, lambda: "\n".join(f"--- {each}\n{self.log(each)[-2000:]}" for each in names))

@@ -1,0 +1,3 @@
+# The first process of every Kubernetes pod.
+FROM fleetfed/base:test
+ENTRYPOINT ["sleep", "infinity"]
