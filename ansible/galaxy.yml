@@ -5,7 +5,7 @@ version: 0.3.0
 readme: README.md
 authors:
   - FleetFed <fleetfed@example.org>
-description: Provisions and runs a FleetFed fleet, from bare Debian to federated rounds.
+description: Provisions and runs a FleetFed fleet, from bare hosts to federated rounds.
 license:
   - Apache-2.0
 tags:

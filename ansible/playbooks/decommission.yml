@@ -1,39 +1,49 @@
 ---
-# -e decommission=HOST: revokes the host's identities, then removes FleetFed from it if it is reachable.
-# Take it out of the inventory afterward.
+# -e decommission=HOST: revokes the host's device or gateway, and removes FleetFed from it if it answers.
 - name: Check the arguments
-  hosts: localhost
-  connection: local
+  hosts: hubs
   gather_facts: false
   tasks:
-    - name: Check that a host is specified
+    - name: Check that the host exists, and has no state that the fleet needs
       ansible.builtin.assert:
-        that: decommission | default('') in groups['all']
-        fail_msg: Pass -e decommission=HOST with a host from the inventory
-        quiet: true
-
-    - name: Check that the host has no state that the fleet needs
-      ansible.builtin.assert:
-        that: >-
-          decommission not in groups['coordinators'] | default([]) + groups['enrollers'] | default([])
-          or decommission_backed_up | default(false) | bool
+        that:
+          - decommission | default('') in groups.all
+          - decommission not in groups.hubs + groups.coordinators or decommission_backed_up | default(false) | bool
         fail_msg: >-
-          {{ decommission }} runs a coordinator or an enrollment service, whose database would be deleted.
-          Back it up, then pass -e decommission_backed_up=true
+          Pass -e decommission=HOST with a host from the inventory. The database of a hub or a coordinator would be
+          deleted: back it up, and pass -e decommission_backed_up=true
         quiet: true
 
-- name: Revoke its identities
-  ansible.builtin.import_playbook: fleetfed.fleet.revoke
-  vars:
-    revoke: "{{ decommission_ids | default(decommission ~ ',d-' ~ decommission) }}"
-
-- name: Remove FleetFed
-  hosts: "{{ decommission | default('nobody') }}"
+- name: Decommission the host
+  hosts: "{{ decommission | default('!all') }}"
   become: true
   gather_facts: false
-  ignore_unreachable: true
+  roles: [fleetfed.fleet.operator]
   tasks:
-    - name: Remove services, state, settings and releases
-      ansible.builtin.include_role:
+    - name: List the members
+      fleetfed.fleet.operator:
+        argv: [members]
+      register: decommission_listed
+      changed_when: false
+      check_mode: false
+
+    # The names come from the inventory, because the host may be off or compromised.
+    - name: Revoke its identities
+      vars:
+        decommission_members: "{{ decommission_listed.json.members }}"
+        decommission_network: "{{ lookup('ansible.builtin.file', operator_home ~ '/keys/network.toml') | fleetfed.fleet.from_toml }}"
+        # Another host may have taken over the site.
+        decommission_served: "{{ groups.gateways | reject('eq', inventory_hostname) | map('extract', hostvars, 'gateway_site') }}"
+        decommission_site: "{{ gateway_site if 'gateways' in group_names and gateway_site not in decommission_served else '' }}"
+        decommission_found: >-
+          {{ decommission_members | selectattr('id', 'in', [device_id | default(operator_device_id)] if 'devices' in group_names else [])
+             + decommission_members | selectattr('role', 'eq', 'gateway') | selectattr('site', 'eq', decommission_site)
+             + decommission_members | selectattr('id', 'eq', decommission_network.brokers[decommission_site].id | default('')) }}
+      fleetfed.fleet.operator:
+        argv: "{{ ['revoke'] + decommission_found | map(attribute='id') }}"
+      changed_when: decommission_found | rejectattr('revoked') | length > 0
+
+    - name: Remove FleetFed
+      ansible.builtin.import_role:
         name: fleetfed.fleet.common
         tasks_from: remove

@@ -1,81 +1,55 @@
 ---
-# Sets up a fleet on bare Debian. A second run changes nothing.
-# Use `upgrade` to change a running fleet's release, because this playbook updates all hosts at once.
-- name: Create the authority and issue identities
-  hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
-  gather_facts: false
-  roles:
-    - role: fleetfed.fleet.pki
+# Installs FleetFed where it is missing, joins every host, and applies the settings. A second run changes nothing.
+- name: Find the hosts that answer
+  ansible.builtin.import_playbook: reach.yml
 
-- name: Prepare all hosts in parallel
-  hosts: enrollers:brokers:coordinators:gateways:devices:monitoring
-  become: true
-  roles:
-    - role: fleetfed.fleet.common
-
-- name: Run the enrollment service
-  hosts: enrollers
+- name: Install FleetFed
+  hosts: hubs:coordinators:gateways:devices:&fleetfed_reached
   become: true
   gather_facts: false
-  force_handlers: true
-  pre_tasks: &prepared
-    - name: Locate the releases
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.common
-        tasks_from: place
-        public: true
-  roles:
-    - role: fleetfed.fleet.enroller
+  roles: [fleetfed.fleet.common]
 
-- name: Run the brokers
-  hosts: brokers
+- name: Create the fleet, and join the hub
+  hosts: hubs:&fleetfed_reached
   become: true
   gather_facts: false
-  force_handlers: true
-  pre_tasks: *prepared
-  roles:
-    - role: fleetfed.fleet.broker
+  roles: [fleetfed.fleet.hub]
 
-- name: Run the coordinator
-  hosts: coordinators
+- name: Join the coordinators
+  hosts: coordinators:&fleetfed_reached
   become: true
   gather_facts: false
-  force_handlers: true
-  pre_tasks: *prepared
-  roles:
-    - role: fleetfed.fleet.coordinator
+  roles: [fleetfed.fleet.coordinator]
 
-- name: Run the gateways
-  hosts: gateways
+- name: Join the gateways
+  hosts: gateways:&fleetfed_reached
   become: true
   gather_facts: false
-  force_handlers: true
-  pre_tasks: *prepared
-  roles:
-    - role: fleetfed.fleet.gateway
+  roles: [fleetfed.fleet.gateway]
 
-- name: Publish trust metadata
-  hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
+- name: Publish the policy and the members
+  hosts: hubs:coordinators:gateways:&fleetfed_reached
   gather_facts: false
   tasks:
-    - name: Send it to the coordinator
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.pki
+    - name: Publish # noqa: run-once[task]
+      ansible.builtin.import_role:
+        name: fleetfed.fleet.operator
         tasks_from: publish
+      run_once: true
 
-- name: Enroll and run the devices
-  hosts: devices
+- name: Join the devices
+  hosts: devices:&fleetfed_reached
   become: true
   gather_facts: false
-  force_handlers: true
-  pre_tasks: *prepared
-  roles:
-    - role: fleetfed.fleet.device
+  # A slow device delays no other.
+  strategy: host_pinned
+  roles: [fleetfed.fleet.device]
 
 - name: Set up monitoring
-  hosts: monitoring
+  hosts: monitoring:&fleetfed_reached
   become: true
   gather_facts: false
-  pre_tasks: *prepared
-  roles:
-    - role: fleetfed.fleet.monitoring
+  roles: [fleetfed.fleet.monitoring]
+
+- name: List the hosts that were not reached
+  ansible.builtin.import_playbook: report.yml

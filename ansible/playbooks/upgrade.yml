@@ -1,54 +1,34 @@
 ---
-# Upgrades the coordinator, gateways and devices in order, in batches. A host that fails to start is rolled back,
-# and the upgrade stops. To return to an installed release: -e common_release=0.1.0
-- name: Upgrade the authority's own copy
-  hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
-  gather_facts: false
-  tasks:
-    - name: Install FleetFed for the authority
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.pki
-        tasks_from: software
+# Upgrades servers and then devices, in batches. A host that does not connect is rolled back, and the upgrade stops.
+- name: Find the hosts that answer
+  ansible.builtin.import_playbook: reach.yml
 
-- name: Upgrade the cloud
-  hosts: enrollers:coordinators
+- name: Upgrade the hub and the coordinator
+  hosts: hubs:coordinators:&fleetfed_reached
   become: true
-  any_errors_fatal: true
+  gather_facts: false
   serial: 1
-  tasks:
+  tasks: &upgrade
     - name: Upgrade
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: fleetfed.fleet.common
         tasks_from: upgrade
-
-- name: Update the brokers' access lists for the new release
-  hosts: brokers
-  become: true
-  gather_facts: false
-  tasks:
-    - name: Copy settings and lists
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.broker
-        tasks_from: follow
 
 - name: Upgrade the gateways
-  hosts: gateways:!enrollers:!coordinators
+  hosts: gateways:!hubs:!coordinators:&fleetfed_reached
   become: true
+  gather_facts: false
   serial: "{{ upgrade_gateway_batches | default([1, '25%']) }}"
   max_fail_percentage: 0
-  tasks:
-    - name: Upgrade
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.common
-        tasks_from: upgrade
+  tasks: *upgrade
 
 - name: Upgrade the devices
-  hosts: devices:!gateways:!enrollers:!coordinators
+  hosts: devices:!gateways:!hubs:!coordinators:&fleetfed_reached
   become: true
+  gather_facts: false
   serial: "{{ upgrade_device_batches | default([1, '5%', '25%']) }}"
   max_fail_percentage: "{{ upgrade_max_fail_percentage | default(0) }}"
-  tasks:
-    - name: Upgrade
-      ansible.builtin.include_role:
-        name: fleetfed.fleet.common
-        tasks_from: upgrade
+  tasks: *upgrade
+
+- name: List the hosts that were not reached
+  ansible.builtin.import_playbook: report.yml

@@ -15,6 +15,9 @@ Table = dict[str, Any]
 
 def merged(base: Table, changes: Table) -> Table:
     """Return ``base`` with ``changes``. Nested tables are merged key by key."""
+    # The settings of one aggregation mode are invalid in the other.
+    if changes.get("mode") == "plain" != base.get("mode"):
+        return changes
     nested = (key for key, value in changes.items() if isinstance(value, dict) and isinstance(base.get(key), dict))
     return base | changes | {key: merged(base[key], changes[key]) for key in nested}
 

@@ -1,8 +1,4 @@
-"""Four hosts in containers, and an inventory of them: `Bed`.
-
-As a program, to look around by hand: ``python tests/ansible/bed.py up DIR``, then ``… play DIR site``, ``… down DIR``;
-``… renew DIR`` takes the roles of this tree over.
-"""
+"""Four hosts with systemd in containers, and an inventory of them: `Bed`."""
 
 from __future__ import annotations
 
@@ -13,46 +9,32 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 import venv
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
+from fleetfed_testing.waiting import PATIENCE
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
-IMAGE: Final = "fleetfed-test/ansible-host"
-BASE: Final = "debian:bookworm-slim"
-SITE: Final = "north"
-HUB, CLOUD, DEVICES = "hub", "cloud", ("d-1", "d-2")
-HOSTS: Final = (HUB, CLOUD, *DEVICES)
-TRAINERS: Final = (*DEVICES, CLOUD)
-"""The hosts that run a device. With a third one, a cohort of two is left when one is revoked."""
-GATEWAY: Final = "g-north"
-"""The id of the gateway, which runs on `HUB`."""
-SECRET: Final = "vaulted-pass:word"
+NAME: Final = "fleetfed-test-hosts"
+HUB, CLOUD, FIRST, SECOND = HOSTS = ("hub", "cloud", "d-1", "d-2")
+ADDRESSES: Final = {host: f"10.213.7.{number}" for number, host in enumerate(HOSTS, 10)}
+SECRET: Final = 'hunter2 "a" \\ $b'
+_SYSTEMS: Final = {"ubuntu": ("ubuntu:24.04", ""), "debian": ("debian:bookworm-slim", "python3-venv")}
+"""The base and the packages of each image. One host that lacks the packages is enough to test their installation."""
 _CA: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 _PACKAGES: Final = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
 _FLAGS: Final = (
     # SYS_PTRACE, which a real machine's systemd has: it could not see itself behind ProtectProc with PrivateUsers.
-    *(
-        "--cap-add",
-        "SYS_ADMIN",
-        "--cap-add",
-        "SYS_PTRACE",
-        "--security-opt",
-        "seccomp=unconfined",
-        "--security-opt",
-        "apparmor=unconfined",
-    ),
+    *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE"),
+    *("--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined"),
     *("--tmpfs", "/run", "--tmpfs", "/run/lock", "--tmpfs", "/tmp"),
     *("-v", "/sys/fs/cgroup:/sys/fs/cgroup", "-e", "container=docker"),
     # On the machine's own file system: fuse-overlayfs, which some engines have, knows no set-group-id directories.
-    *("-v", "/var/lib", "-v", "/opt"),
+    *("-v", "/var/lib", "-v", "/opt", "-v", "/home"),
 )
-_CHANGED: Final = re.compile(r"^(\S+)\s+:\s+ok=(\d+)\s+changed=(\d+)\s+unreachable=(\d+)\s+failed=(\d+)", re.MULTILINE)
 
 
 def environment() -> Path:
@@ -71,85 +53,102 @@ def environment() -> Path:
     return directory / "bin"
 
 
-def collection(bin_: Path, directory: Path) -> Path:
-    """The collection as a user has it, built and installed; its ``collections`` directory."""
-    built, installed = directory / "built", directory / "collections"
-    _run(bin_ / "ansible-galaxy", "collection", "build", ROOT / "ansible", "--output-path", built, "--force")
-    (archive,) = built.glob("fleetfed-fleet-*.tar.gz")
-    _run(bin_ / "ansible-galaxy", "collection", "install", archive, "-p", installed, "--force", "--offline")
-    return installed
-
-
 @dataclass
 class Play:
-    """What came of one run.
-
-    Attributes:
-        returncode: of ansible-playbook.
-        output: all that it said.
-        seconds: how long it took.
-        changed: per host.
-        failed: per host, with what could not be reached.
-    """
+    """The result of a playbook."""
 
     returncode: int
     output: str
-    seconds: float
-    changed: dict[str, int] = field(default_factory=dict)
-    failed: dict[str, int] = field(default_factory=dict)
+
+    def succeeded(self) -> Play:
+        assert self.returncode == 0, self.output[-5000:]
+        return self
+
+    @property
+    def changed(self) -> list[str]:
+        """The output of the tasks that changed something."""
+        return [task for task in self.output.split("\nTASK ") if "\nchanged: " in task]
 
 
-class Bed:
-    """Containers, keys, inventory and authority below one directory.
+class ControlNode:
+    """The collection as a user has it, built and installed in ``directory``, which is also the home directory."""
 
-    Args:
-        directory: of everything that is written on this machine.
-        name: prefix of containers and name of the network.
-    """
-
-    def __init__(self, directory: Path, name: str = "fleetfed-bed") -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.name = name
-        self.bin = environment()
-        self.authority = directory / "authority"
+        self._environ = os.environ | {
+            "HOME": str(directory),
+            "XDG_CONFIG_HOME": str(directory / ".config"),
+            "ANSIBLE_HOST_KEY_CHECKING": "False",
+            "ANSIBLE_SSH_CONTROL_PATH_DIR": "/tmp/fleetfed-ssh",
+            "ANSIBLE_TIMEOUT": "60",
+            "ANSIBLE_NOCOLOR": "1",
+            "ANSIBLE_PIPELINING": "True",
+            "LC_ALL": "C.UTF-8",
+            "PATH": f"{environment()}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        }
+        directory.mkdir(exist_ok=True)
+        self.run("ansible-galaxy", "collection", "install", ROOT / "ansible", "--force", "--offline").succeeded()
+
+    def run(self, *command: str | Path, cwd: str = "") -> Play:
+        """Run a program. Its output also goes to ``last.log``."""
+        with (self.directory / "last.log").open("w+") as log:
+            code = subprocess.call(
+                command, env=self._environ, cwd=self.directory / cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+            log.seek(0)
+            return Play(code, log.read())
+
+    def play(self, name: str, *arguments: str, **variables: Any) -> Play:
+        """Run a file, or a playbook of the collection, on ``hosts.json``."""
+        name = name if "." in name else f"fleetfed.fleet.{name}"
+        return self.run("ansible-playbook", name, "-i", "hosts.json", *arguments, "-e", json.dumps(variables))
+
+    def fleetfed(self, *arguments: str) -> Any:
+        """Run a command as the operator; return its JSON."""
+        output = self.run("fleetfed", *arguments, "--json").succeeded().output
+        return json.loads(output[output.index("{") :])
+
+
+class Bed(ControlNode):
+    """A control node and its hosts. The hub runs Ubuntu, and the others Debian."""
 
     def up(self) -> None:
-        """Start bare hosts, and write what Ansible has to know of them."""
-        self.directory.mkdir(parents=True, exist_ok=True)
-        # Also made by the tests of the compose file, which run later.
-        _run("sh", ROOT / "tests" / "containers" / "standins" / "debian.sh")
-        self._image()
-        _run("docker", "network", "create", self.name, check=False)
-        key = self.directory / "ssh"
-        if not key.exists():
-            _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key)
+        """Start bare hosts, and write the inventory."""
+        self.down()
+        self._images()
+        _run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
+        _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "ssh")
         for host in HOSTS:
-            container = f"{self.name}-{host}"
-            _run("docker", "rm", "-f", "-v", container, check=False)
-            _run("docker", "run", "-d", "--name", container, "--hostname", host, "--network", self.name,
-                 "--network-alias", host, *_FLAGS, IMAGE)  # fmt: skip
+            _run("docker", "run", "-d", "--name", f"{NAME}-{host}", "--hostname", host, "--network", NAME,
+                 "--ip", ADDRESSES[host], *_FLAGS, f"{NAME}/{'ubuntu' if host == HUB else 'debian'}")  # fmt: skip
+            self.shell(host, "cat > /root/.ssh/authorized_keys", stdin=(self.directory / "ssh.pub").read_text())
         for host in HOSTS:
-            self._wait(host)
-            self.shell(host, "umask 077; mkdir -p /root/.ssh; cat > /root/.ssh/authorized_keys",
-                       stdin=key.with_suffix(".pub").read_text())  # fmt: skip
-        (self.directory / "home").mkdir(exist_ok=True)
-        self.source("0.1.0")
+            self.wait(host, "systemctl is-active ssh")
         self._data()
-        self.renew()
-
-    def renew(self) -> None:
-        """Install the collection, and write the inventory."""
-        collection(self.bin, self.directory)
         self._inventory()
 
     def down(self) -> None:
         """Remove containers and network."""
-        for host in HOSTS:
-            _run("docker", "rm", "-f", "-v", f"{self.name}-{host}", check=False)
-        _run("docker", "network", "rm", self.name, check=False)
+        _run("docker", "rm", "-f", "-v", *(f"{NAME}-{host}" for host in HOSTS), check=False)
+        _run("docker", "network", "rm", NAME, check=False)
 
-    def source(self, version: str, *, broken: str = "") -> Path:
-        """A copy of the packages with another version; ``broken`` is put into the device's command line."""
+    def power(self, action: str, *hosts: str) -> None:
+        """``stop``, ``start`` or ``restart`` hosts."""
+        _run("docker", action, *(f"{NAME}-{host}" for host in hosts))
+        for host in hosts if action != "stop" else ():
+            self.wait(host, "systemctl is-active ssh")
+
+    def clone(self, source: str, target: str, paths: str) -> None:
+        """Copy files from one host to another, with their owners."""
+        pack = f"docker exec {NAME}-{source} sh -c 'tar c {paths}'"
+        _run("sh", "-c", f"{pack} | docker exec -i {NAME}-{target} tar x --numeric-owner -C /")
+
+    def put(self, host: str, file: Path, target: str) -> None:
+        """Copy a file to a host."""
+        _run("sh", "-c", f"docker exec -i {NAME}-{host} install -D -m 644 /dev/stdin {target} < {file}")
+
+    def source(self, version: str, *, broken: bool = False) -> str:
+        """Return a source tree with another version. If it is ``broken``, its device exits at once."""
         directory = self.directory / "source" / version
         shutil.rmtree(directory, ignore_errors=True)
         for name in _PACKAGES:
@@ -159,202 +158,79 @@ class Bed:
         path = directory / "shared" / "version.py"
         path.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', path.read_text()))
         if broken:
-            cli = directory / "device" / "cli.py"
-            cli.write_text(f"{cli.read_text().split('if __name__')[0]}\n{broken}\n")
-        return directory
-
-    def play(self, name: str, *arguments: str, timeout: float = 1500, **variables: Any) -> Play:
-        """Run a playbook of the collection."""
-        command = [
-            self.bin / "ansible-playbook", f"fleetfed.fleet.{name}", "-i", self.directory / "inventory",
-            "--vault-password-file", self.directory / "vault-password", *arguments,
-        ]  # fmt: skip
-        if variables:
-            command += ["-e", json.dumps(variables)]
-        started = time.monotonic()
-        log = self.directory / f"{name}.log"
-        with log.open("w") as said:
-            done = subprocess.run([str(each) for each in command], env=self._environ(), cwd=self.directory,
-                                  stdout=said, stderr=subprocess.STDOUT, timeout=timeout)  # fmt: skip
-        seconds, output = time.monotonic() - started, log.read_text()
-        rows = _CHANGED.findall(output)
-        print(f"{name} {' '.join(arguments)}: exit {done.returncode} after {seconds:.0f} s")
-        return Play(
-            done.returncode,
-            output,
-            seconds,
-            {host: int(changed) for host, _, changed, _, _ in rows},
-            {host: int(unreachable) + int(failed) for host, _, _, unreachable, failed in rows},
-        )
-
-    def lint(self) -> subprocess.CompletedProcess[str]:
-        """Run ansible-lint on the collection where it is installed: it finds its own roles nowhere else."""
-        return subprocess.run(
-            [str(self.bin / "ansible-lint"), "--nocolor", "--offline", "--profile", "production"],
-            env=self._environ(),
-            cwd=self.directory / "collections" / "ansible_collections" / "fleetfed" / "fleet",
-            text=True,
-            capture_output=True,
-            check=False,
-        )
+            (directory / "device" / "__main__.py").write_text("raise SystemExit('broken on purpose')\n")
+        return str(directory)
 
     def shell(self, host: str, command: str, *, stdin: str = "", check: bool = True) -> str:
-        """Run a shell command as root on a host; what it said."""
-        done = _run("docker", "exec", "-i", f"{self.name}-{host}", "sh", "-c", command, stdin=stdin, check=check)
+        """Run a shell command as root on a host; return its output."""
+        done = _run("docker", "exec", "-i", f"{NAME}-{host}", "sh", "-ec", command, stdin=stdin, check=check)
         return done.stdout.strip()
 
-    def fleetfed(self, *arguments: str, check: bool = True) -> Any:
-        """Run the operator's command line on this machine; its JSON."""
-        program = self.authority / "software" / "current" / "bin" / "fleetfed"
-        config = self.authority / "operator.toml"
-        done = _run(program, *arguments, "--config", config, "--json", check=check)
-        return json.loads(done.stdout or "null")
+    def wait(self, host: str, command: str) -> None:
+        """Repeat a shell command until it succeeds."""
+        _run("docker", "exec", f"{NAME}-{host}", "timeout", PATIENCE, "sh", "-c", f"until {command}; do sleep 1; done")
 
-    def address(self, host: str) -> str:
-        """A host's address on the bed's network."""
-        form = f'{{{{(index .NetworkSettings.Networks "{self.name}").IPAddress}}}}'
-        return _run("docker", "inspect", "-f", form, f"{self.name}-{host}").stdout.strip()
-
-    # --- Parts --------------------------------------------------------------------------------------------------------
-
-    def _environ(self) -> dict[str, str]:
-        return {
-            **os.environ,
-            "HOME": str(self.directory / "home"),
-            "ANSIBLE_COLLECTIONS_PATH": str(self.directory / "collections"),
-            "ANSIBLE_HOST_KEY_CHECKING": "False",
-            "ANSIBLE_LOCAL_TEMP": str(self.directory / "tmp"),
-            "ANSIBLE_NOCOLOR": "1",
-            "ANSIBLE_PIPELINING": "True",
-            "ANSIBLE_FORKS": "4",
-            "PATH": f"{self.bin}:{os.environ['PATH']}",
-        }
-
-    def _image(self) -> None:
+    def _images(self) -> None:
+        _run("sh", ROOT / "tests" / "containers" / "standins" / "debian.sh")
+        _run("sh", HERE / "ubuntu.sh")
         context = self.directory / "image"
         context.mkdir(exist_ok=True)
         shutil.copy(HERE / "Dockerfile.host", context / "Dockerfile")
         shutil.copy(_CA, context / _CA.name)
-        (context / "pip.conf").write_text(f"[global]\ncert = {_CA}\ntimeout = 120\n")
-        _run("docker", "build", "-q", "-t", IMAGE, context)
-
-    def _wait(self, host: str, seconds: float = 60) -> None:
-        end = time.monotonic() + seconds
-        while self.shell(host, "systemctl is-system-running; systemctl is-active ssh", check=False) not in (
-            "running\nactive",
-            "degraded\nactive",
-        ):
-            if time.monotonic() > end:
-                raise TimeoutError(f"{host} does not come up")
-            time.sleep(0.5)
+        for system, (base, packages) in _SYSTEMS.items():
+            arguments = ("--build-arg", f"BASE={base}", "--build-arg", f"PACKAGES={packages}")
+            _run("docker", "build", "-q", *arguments, "-t", f"{NAME}/{system}", context)
 
     def _data(self) -> None:
-        """Eight by eight pictures of digits, a fifth for the coordinator, the rest dealt to the devices."""
         from fleetfed.sdk.data import datasets
 
-        partition = datasets.load("digits", datasets.PartitionConfig(devices=len(TRAINERS), scheme="iid"))
+        partition = datasets.load("digits", datasets.PartitionConfig(devices=3, scheme="iid"))
         partition.validation.save(self.directory / "validation.npz")
-        for name, part in zip(TRAINERS, partition.devices, strict=True):
+        for name, part in zip((HUB, FIRST, SECOND), partition.devices, strict=True):
             part.save(self.directory / f"{name}.npz")
-        assert np.load(self.directory / "d-1.npz")["x"].shape[0] > 100
 
     def _inventory(self) -> None:
-        directory = self.directory / "inventory"
-        (directory / "group_vars" / "all").mkdir(parents=True, exist_ok=True)
-
-        def host(name: str, **variables: Any) -> dict[str, Any]:
-            return {name: {"ansible_host": self.address(name), **variables}}
-
-        def group(*hosts: dict[str, Any]) -> dict[str, Any]:
-            return {"hosts": {name: each for table in hosts for name, each in table.items()}}
-
-        hub = host(HUB)
-        tree = {
-            "authority": group(
-                {
-                    "localhost": {
-                        "ansible_connection": "local",
-                        "ansible_python_interpreter": "{{ ansible_playbook_python }}",
-                    }
-                }
-            ),
-            "enrollers": group(hub),
-            "brokers": group(hub),
-            "coordinators": group(host(CLOUD)),
-            "gateways": group(host(HUB, gateway_id=GATEWAY, gateway_site=SITE)),
-            "monitoring": group(hub),
-            "devices": group(
-                *(
-                    host(
-                        name,
-                        device_site=SITE,
-                        device_owner=f"owner-{name}",
-                        device_data=str(self.directory / f"{name}.npz"),
-                    )
-                    for name in TRAINERS
-                )
-            ),
-        }
-        (directory / "hosts.json").write_text(json.dumps({"all": {"children": tree}}, indent=1))
         variables = {
             "ansible_user": "root",
             "ansible_ssh_private_key_file": str(self.directory / "ssh"),
+            "ansible_python_interpreter": "/usr/bin/python3",
             "fleetfed_fleet": "bed",
             "fleetfed_policy": {"minimum_cohort": 2},
-            "fleetfed_broker_host": HUB,
             "fleetfed_broker_topic_prefix": "lab",
-            "fleetfed_broker_client_id_prefix": "bed-",
             # The broker goes by certificates, and ignores these.
-            "gateway_broker": {"username": GATEWAY, "password": "{{ vault_database_password }}"},
-            "fleetfed_enrollment_url": f"https://{HUB}:8443",
-            "broker_hosts": [HUB, self.address(HUB)],
-            "pki_directory": str(self.authority),
-            "pki_broker_host": self.address(HUB),
-            "common_source": str(self.directory / "source" / "0.1.0"),
+            "fleetfed_broker_username": "bed",
+            "fleetfed_broker_password": SECRET,
+            "common_source": self.source("0.1.0"),
+            "common_coordinator_extras": [],
+            "common_data_extras": [],
+            "common_soak_seconds": 2,
             # A container has its machine's clock and cannot set it.
             "common_require_ntp": False,
             "coordinator_validation": str(self.directory / "validation.npz"),
-            "coordinator_database_password": "{{ vault_database_password }}",
-            "coordinator_settings": {
-                "validation": {"scale": 0.0625},
-                "rounds": {
-                    "start_when": 2, "quorum_fraction": 1.0, "quorum_minimum": 1, "deadline": 60.0, "expires": 120.0,
-                    "training": {"learning_rate": 0.05},
-                },
-            },
+            "coordinator_environment": {"PGPASSWORD": SECRET},
+            "coordinator_settings": {"validation": {"scale": 0.0625}, "rounds": {"quorum_fraction": 1.0}},
             "coordinator_metrics": "0.0.0.0:9464",
             "gateway_metrics": "0.0.0.0:9465",
-            "enroller_metrics": "0.0.0.0:9467",
-            "enroller_publish": "daily",
+            "hub_metrics": "0.0.0.0:9467",
             "monitoring_alerts": str(ROOT / "deploy" / "monitoring" / "alerts.yml"),
+            "device_site": "north",
+            "device_data": str(self.directory / "{{ inventory_hostname }}.npz"),
             "device_settings": {"data": {"scale": 0.0625}},
-            "device_readers": ["vision"],
-            "device_application": "vision.service",
-        }  # fmt: skip
-        (directory / "group_vars" / "all" / "fleet.json").write_text(json.dumps(variables, indent=1))
-        (self.directory / "vault-password").write_text("open sesame\n")
-        vault = directory / "group_vars" / "all" / "vault.yml"
-        vault.write_text(f"vault_database_password: {json.dumps(SECRET)}\n")
-        _run(self.bin / "ansible-vault", "encrypt", "--vault-password-file", self.directory / "vault-password", vault)
+        }
+        application = {"device_readers": ["vision"], "device_application": "vision.service"}
+        groups = {
+            "all": {"vars": variables, "hosts": {host: {"ansible_host": ADDRESSES[host]} for host in HOSTS}},
+            "hubs": {"hosts": {HUB: {}}},
+            "coordinators": {"hosts": {CLOUD: {}}},
+            "gateways": {"hosts": {HUB: {"gateway_site": "north"}}},
+            "devices": {"hosts": {FIRST: application, SECOND: {}, HUB: {}}},
+            "monitoring": {"hosts": {CLOUD: {}}},
+        }
+        (self.directory / "hosts.json").write_text(json.dumps(groups, indent=1))
 
 
 def _run(*command: Any, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[str]:
     done = subprocess.run([str(each) for each in command], input=stdin, text=True, capture_output=True)
     if check and done.returncode:
-        raise RuntimeError(f"{' '.join(map(str, command[:6]))}: exit {done.returncode}\n{done.stdout}{done.stderr}")
+        raise RuntimeError(f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}")
     return done
-
-
-def main() -> int:
-    """Up, down, or a playbook."""
-    bed = Bed(Path(sys.argv[2]).absolute())
-    if sys.argv[1] == "play":
-        play = bed.play(sys.argv[3], *sys.argv[4:])
-        print(play.output)
-        return play.returncode
-    {"up": bed.up, "renew": bed.renew, "down": bed.down}[sys.argv[1]]()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,12 +1,6 @@
 ---
 galaxy_info:
   author: FleetFed
-  description: "A host that runs FleetFed: checks, users, releases, units"
+  description: Checks a host, and installs FleetFed in /opt/fleetfed
   license: Apache-2.0
-  min_ansible_version: "2.16"
-  platforms:
-    - name: Debian
-      versions:
-        - bookworm
-        - trixie
-dependencies: []
+  min_ansible_version: "2.19"

@@ -1,26 +1,17 @@
 ---
-# Listed in restart order. `status` supports --healthy if the release is new enough.
-common_programs:
-  - name: fleetfed-enroller
-    group: enrollers
-  - name: fleetfed-coordinator
-    group: coordinators
-    status: fleetfed coordinator status
-    settings: coordinator.toml
-  - name: fleetfed-gateway
-    group: gateways
-    status: fleetfed-gateway status
-    settings: gateway.toml
-  - name: fleetfed-device
-    group: devices
-    status: fleetfed-device status
-    settings: device.toml
-common_unhealthy: |
-  set -eu
-  state=$(systemctl is-active "$1" || true)
-  test "$state" = active || { echo "$1 is $state: see journalctl -u $1"; exit 1; }
-  test -n "$2" || exit 0
-  cd /var/lib/"$1"
-  if "$3"/current/bin/$2 --help 2>/dev/null | grep -q -e --healthy; then
-    exec runuser -u "$1" -- "$3"/current/bin/$2 --config "$4" --healthy
-  fi
+common_extras: >-
+  {{ ['proxy'] + (['coordinator'] if group_names | intersect(['hubs', 'coordinators']) else [])
+  + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else [])
+  + (common_coordinator_extras if 'coordinators' in group_names else [])
+  + (common_data_extras if group_names | intersect(['coordinators', 'devices']) else []) }}
+
+# For join.yml.
+common_kind: "{{ common_service | replace('enroller', 'hub') }}"
+common_record: "{{ common_recorded.content | default('') | b64decode | default('{}', true) | from_json }}"
+common_replaced: "{{ inventory_hostname in lookup('ansible.builtin.vars', 'replace_' ~ common_kind, default='') | split(',') }}"
+common_is_new: "{{ not common_record or (common_record.id != common_id if common_id is defined else common_replaced) }}"
+common_path: "{{ operator_home }}/{{ common_file | default('') }}.invitation"
+common_passwords: "{{ common_settings | fleetfed.fleet.password_files('/etc/fleetfed/') }}"
+common_secrets: >-
+  {{ common_passwords | combine({'/etc/fleetfed/' ~ common_service ~ '.env': lookup('ansible.builtin.template', 'environment.j2')}
+     if common_variables | default({}) else {}) }}

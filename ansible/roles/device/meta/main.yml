@@ -1,12 +1,7 @@
 ---
 galaxy_info:
   author: FleetFed
-  description: A device that enrolls itself and takes part in rounds
+  description: Runs a device, which generates its own keys
   license: Apache-2.0
-  min_ansible_version: "2.16"
-  platforms:
-    - name: Debian
-      versions:
-        - bookworm
-        - trixie
-dependencies: []
+  min_ansible_version: "2.19"
+dependencies: [fleetfed.fleet.operator]

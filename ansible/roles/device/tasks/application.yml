@@ -1,5 +1,4 @@
 ---
-# Lets applications on the host use the released model. See docs/how-to/applications.md.
 - name: Let their accounts read the released model
   ansible.builtin.user:
     name: "{{ item }}"
@@ -7,73 +6,29 @@
     append: true
   loop: "{{ device_readers }}"
 
-- name: Create the directory that applications use
-  ansible.builtin.file:
-    path: /var/lib/fleetfed
-    state: directory
-    owner: root
-    group: root
-    mode: "0755"
+- name: Link to the released models
+  ansible.builtin.shell:
+    cmd: install -d /var/lib/fleetfed && ln -sfv {{ device_home }}/state/release {{ device_home }}/state/tasks /var/lib/fleetfed
+    creates: /var/lib/fleetfed/tasks
 
-- name: Link to the released model
-  ansible.builtin.file:
-    src: "{{ device_home }}/state/release"
-    dest: /var/lib/fleetfed/release
-    state: link
-    force: true
-    follow: false
+- name: Write the units that notify an application of releases
+  ansible.builtin.template:
+    src: "{{ item }}.j2"
+    dest: /etc/systemd/system/fleetfed-device-{{ item }}
+    mode: "0644"
+  loop: "{{ ['reload.service', 'reload.path'] if device_application else [] }}"
+  register: device_watcher
 
-- name: Link to the models of named tasks
-  ansible.builtin.file:
-    src: "{{ device_home }}/state/tasks"
-    dest: /var/lib/fleetfed/tasks
-    state: link
-    force: true
-    follow: false
-  when: device_tasks | length > 0
+- name: Watch for releases
+  ansible.builtin.systemd_service:
+    name: fleetfed-device-reload.path
+    state: "{{ 'restarted' if device_watcher is changed else 'started' }}"
+    enabled: true
+    daemon_reload: "{{ device_watcher is changed }}"
+  when: device_application != '' and not ansible_check_mode
 
-- name: Notify an application of new releases
-  when: device_application | length > 0
-  block:
-    - name: Write the units
-      ansible.builtin.template:
-        src: "{{ item }}.j2"
-        dest: /etc/systemd/system/fleetfed-device-{{ item }}
-        owner: root
-        group: root
-        mode: "0644"
-      loop:
-        - reload.service
-        - reload.path
-      notify: Reload systemd
-
-    - name: Start the unit
-      ansible.builtin.systemd_service:
-        name: fleetfed-device-reload.path
-        state: started
-        enabled: true
-        daemon_reload: true
-
-- name: Check for an existing release watcher
-  ansible.builtin.stat:
-    path: /etc/systemd/system/fleetfed-device-reload.path
-  register: device_reload
-  when: device_application | length == 0
-
-- name: Remove the release watcher
-  when: device_application | length == 0 and device_reload.stat.exists
-  block:
-    - name: Stop watching
-      ansible.builtin.systemd_service:
-        name: fleetfed-device-reload.path
-        state: stopped
-        enabled: false
-
-    - name: Remove the units
-      ansible.builtin.file:
-        path: /etc/systemd/system/fleetfed-device-reload.{{ item }}
-        state: absent
-      loop:
-        - path
-        - service
-      notify: Reload systemd
+- name: Stop watching for releases
+  ansible.builtin.command: # noqa: command-instead-of-module
+    cmd: systemctl disable --now fleetfed-device-reload.path
+    removes: /etc/systemd/system/multi-user.target.wants/fleetfed-device-reload.path
+  when: device_application == ''

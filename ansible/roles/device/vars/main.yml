@@ -1,12 +1,8 @@
 ---
 device_home: /var/lib/fleetfed-device
+device_tasks: "{{ device_task_data | combine(device_settings.tasks | default({})) | list }}"
 device_base:
-  identity: identity
-  state: state
-  broker: "{{ common_broker }}"
+  broker: "{{ operator_connection }}"
+  data: "{{ {'path': 'inputs/' ~ device_data | basename} if device_data else none }}"
   release:
     group: fleetfed-device
-device_tasks: "{{ device_task_data | combine(device_settings.tasks | default({})) | list }}"
-device_copied:
-  data:
-    path: data.npz

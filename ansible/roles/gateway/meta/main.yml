@@ -1,12 +1,7 @@
 ---
 galaxy_info:
   author: FleetFed
-  description: A regional gateway
+  description: Runs the gateway of a site, and optionally its broker
   license: Apache-2.0
-  min_ansible_version: "2.16"
-  platforms:
-    - name: Debian
-      versions:
-        - bookworm
-        - trixie
-dependencies: []
+  min_ansible_version: "2.19"
+dependencies: [fleetfed.fleet.operator]

@@ -1,11 +1,15 @@
 ---
+gateway_on_hub: "{{ 'hubs' in group_names and not hub_existing_broker | default('') }}"
+gateway_shared_broker:
+  gateway:
+    # The hub's public name may lead to a firewall.
+    broker: "{{ operator_connection | combine({'host': 'localhost'} if gateway_on_hub else {}) }}"
+gateway_own_broker:
+  broker: "{{ operator_connection | dict2items | selectattr('key', 'match', 'proxy') | items2dict | combine(gateway_broker_settings) }}"
+  gateway:
+    broker: "{{ operator_connection | dict2items | selectattr('key', 'search', '_prefix') | items2dict }}"
+    upstream:
+      broker: "{{ operator_connection }}"
 gateway_base:
-  identity: identity
-  state: state
-  broker: "{{ common_broker }}"
-  upstream:
-    site: "{{ gateway_upstream }}"
-    broker: "{{ gateway_above or none }}"
-gateway_answers:
-  monitoring:
-    listen: "{{ gateway_metrics }}"
+  gateway:
+    monitoring: "{{ {'listen': gateway_metrics} if gateway_metrics else {} }}"

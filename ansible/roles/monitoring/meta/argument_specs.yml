@@ -33,4 +33,4 @@ argument_specs:
         default: []
         description: >-
           Additional scrape targets, as C(host:port). Hosts with C(coordinator_metrics), C(gateway_metrics) or
-          C(enroller_metrics) in the inventory are added automatically.
+          C(hub_metrics) in the inventory are added automatically.

@@ -1,12 +1,6 @@
 ---
 galaxy_info:
   author: FleetFed
-  description: Prometheus and node exporters from Debian
+  description: Runs node exporters and one Prometheus
   license: Apache-2.0
-  min_ansible_version: "2.16"
-  platforms:
-    - name: Debian
-      versions:
-        - bookworm
-        - trixie
-dependencies: []
+  min_ansible_version: "2.19"

@@ -3,6 +3,7 @@
   ansible.builtin.apt:
     name: prometheus-node-exporter
     state: present
+    cache_valid_time: 86400
     install_recommends: false
 
 - name: Set the listen address

@@ -1,2 +1,0 @@
----
-gateway_metrics: 0.0.0.0:9465

@@ -1,2 +1,0 @@
----
-monitoring_alerts: "{{ common_source }}/deploy/monitoring/alerts.yml"

@@ -1,0 +1,59 @@
+---
+# Writes what `fleetfed join` and the services read. join.yml describes the variables.
+- name: Create the accounts that own the files
+  ansible.builtin.user:
+    name: fleetfed-{{ item }}
+    home: /var/lib/fleetfed-{{ item }}
+    create_home: false
+    shell: /usr/sbin/nologin
+    system: true
+  loop: "{{ [] if common_record else common_settings | list }}"
+
+- name: Create the directories
+  ansible.builtin.command:
+    cmd: install -d /etc/fleetfed /etc/systemd/system/fleetfed-{{ common_service }}.service.d
+    creates: /etc/fleetfed/{{ common_service }}.toml
+
+- name: Write the settings
+  ansible.builtin.copy:
+    content: "{{ common_settings | fleetfed.fleet.to_toml('/etc/fleetfed/') }}"
+    dest: /etc/fleetfed/{{ common_service }}.toml
+    mode: "0600"
+
+- name: Write the passwords
+  ansible.builtin.copy:
+    content: "{{ common_secrets[item] }}"
+    dest: "{{ item }}"
+    owner: "{{ 'root' if item.endswith('.env') else 'fleetfed-' ~ item | basename | split('.') | first }}"
+    mode: "0400"
+  loop: "{{ common_secrets | list }}"
+  register: common_wrote_secrets
+  no_log: true
+  diff: false
+
+- name: Copy data and models
+  ansible.builtin.copy:
+    src: "{{ item[1] }}"
+    dest: /var/lib/fleetfed-{{ common_service }}/inputs/{{ item[0] }}/
+    owner: fleetfed-{{ common_service }}
+    group: fleetfed-{{ common_service }}
+    mode: "0600"
+    directory_mode: "0700"
+  loop: "{{ common_inputs | default([]) | selectattr(1) }}"
+  register: common_wrote_inputs
+  diff: false
+
+- name: Customize the unit
+  ansible.builtin.copy:
+    content: "{{ (['[Service]'] + common_unit) | join('\n') }}\n"
+    dest: /etc/systemd/system/fleetfed-{{ common_service }}.service.d/ansible.conf
+    mode: "0644"
+  register: common_wrote_unit
+
+- name: Restart for the changes that `fleetfed join` cannot see
+  ansible.builtin.systemd_service:
+    name: fleetfed-{{ common_service }}
+    state: restarted
+    daemon_reload: true
+    no_block: true
+  when: not common_is_new and [common_wrote_secrets, common_wrote_inputs, common_wrote_unit] | select('changed') | length > 0

@@ -1,7 +1,0 @@
----
-- name: Restart the coordinator
-  ansible.builtin.systemd_service:
-    name: fleetfed-coordinator
-    state: restarted
-    daemon_reload: true
-  timeout: "{{ common_start_seconds }}"

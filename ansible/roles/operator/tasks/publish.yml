@@ -1,0 +1,10 @@
+---
+- name: Sign the policy
+  fleetfed.fleet.operator:
+    argv: "{{ ['keys', 'policy', 'set'] + fleetfed_policy | fleetfed.fleet.to_assignments }}"
+  when: fleetfed_policy | default({}) | length > 0
+
+- name: Publish the trust metadata
+  fleetfed.fleet.operator:
+    argv: [keys, publish]
+  changed_when: false
