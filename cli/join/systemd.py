@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import pwd
 import shutil
@@ -24,6 +25,8 @@ _UNITS: Final = Path("/etc/systemd/system")
 _IMAGE: Final = Path("/etc/fleetfed")
 _SETTLE: Final = 10.0
 """Seconds for which a connected service may still wait for the fleet's retained messages."""
+_STEADY: Final = 3.0
+"""Seconds that a connection must last. A broker accepts a member that its access list lacks, until that publishes."""
 
 
 def home(name: str) -> Path:
@@ -78,6 +81,7 @@ def start(service: LocalService, settings: Table) -> bool:
 def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
     """Wait for a service. Return whether it is connected, and why it cannot work yet."""
     name, deadline = service.directory.name, time.monotonic() + seconds
+    since = math.inf
     while True:
         shown = _run("systemctl", "show", "--property=ActiveState,SubState,StatusText,MainPID", name)
         unit = dict(line.split("=", 1) for line in shown.splitlines())
@@ -87,9 +91,9 @@ def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
         problem = service.problem(int(unit["MainPID"]))
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and unit["StatusText"] != "not connected"
-        if is_connected:
-            deadline = min(deadline, time.monotonic() + _SETTLE)
-        if (is_connected and not problem) or time.monotonic() >= deadline:
+        now = time.monotonic()
+        since = min(since, now) if is_connected else math.inf
+        if now >= min(deadline, since + (_SETTLE if problem else _STEADY)):
             return is_connected, problem
         time.sleep(1)
 

@@ -30,7 +30,8 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
     if isinstance(operation, hub.FetchBrokerFiles):
         for site, broker in Network.load(authority).brokers.items():
             if broker.key == command.key.hex():
-                return hub.HubReply(files=broker_files(enroller, site_inventory(site), now=now))
+                prefix = enroller.settings.broker.topic_prefix if enroller.settings.broker else ""
+                return hub.HubReply(files=broker_files(enroller, site_inventory(site), now=now, topic_prefix=prefix))
         raise RemoteProtocolError(
             RejectReason.WRONG_SENDER, "the hub lists no such broker. Run `fleetfed keys publish`"
         )
