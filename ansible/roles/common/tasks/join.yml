@@ -44,9 +44,6 @@
   fleetfed.fleet.operator:
     argv: "{{ ['invite'] + common_invite }}"
   register: common_invited
-  # The hub limits the rate of requests.
-  until: common_invited.rc | default(0) != 4
-  retries: 6
   ignore_errors: true
   no_log: true
   when: common_is_new and common_id is defined

@@ -4,5 +4,3 @@ device_tasks: "{{ device_task_data | combine(device_settings.tasks | default({})
 device_base:
   broker: "{{ operator_connection }}"
   data: "{{ {'path': 'inputs/' ~ device_data | basename} if device_data else none }}"
-  release:
-    group: fleetfed-device
