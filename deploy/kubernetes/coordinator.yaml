@@ -69,9 +69,7 @@ spec:
           ports: [{name: metrics, containerPort: 9464}]
           startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 3, failureThreshold: 100}
           livenessProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 15, timeoutSeconds: 10}
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            timeoutSeconds: 10
+          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 10}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {cpu: "2", memory: 1Gi}

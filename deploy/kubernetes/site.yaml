@@ -60,10 +60,7 @@ spec:
           ports: [{name: mqtts, containerPort: 8883}, {name: metrics, containerPort: 9465}]
           startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 3, failureThreshold: 100}
           livenessProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 15, timeoutSeconds: 10}
-          readinessProbe:
-            exec: {command: [fleetfed, join, --check, --dir, /var/lib/fleetfed]}
-            periodSeconds: 30
-            timeoutSeconds: 30
+          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 10}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {cpu: "2", memory: 1Gi}

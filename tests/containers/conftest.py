@@ -15,8 +15,7 @@ def fleet() -> Iterator[ComposeFleet]:
     fleet = ComposeFleet()
     fleet.remove()
     try:
-        fleet.compose("up", "--detach", "--no-build")
-        fleet.until("the dashboard", lambda: "The dashboard is at" in fleet.log("operator"))
+        fleet.up("--no-build")
         yield fleet
     finally:
         fleet.remove()

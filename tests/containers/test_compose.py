@@ -59,7 +59,7 @@ def test_a_device_outside_compose_trains_and_shares_its_model_until_it_is_revoke
 def test_down_and_up_keeps_the_members_and_the_model(fleet: ComposeFleet) -> None:
     members, version = fleet.operator("members"), fleet.round()["version"]
     fleet.compose("down")
-    fleet.compose("up", "--detach", "--build")
+    fleet.up("--build")
     assert fleet.round()["version"] >= version
     fleet.wait_for_round(3)
     assert fleet.operator("members") == members

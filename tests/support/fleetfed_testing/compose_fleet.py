@@ -56,6 +56,11 @@ class ComposeFleet:
         self._ids = {name: self._ids[name] for name in _OUTSIDE}
         return run(*compose_command(), *options, *arguments, timeout=1800, environment=self._environment)
 
+    def up(self, *options: str) -> None:
+        """Start the fleet, and wait until the operator has reached the coordinator."""
+        self.compose("up", "--detach", *options)
+        self.until("the dashboard", lambda: "The dashboard is at" in self.log("operator"))
+
     def remove(self) -> None:
         """Delete all containers, volumes and networks."""
         remove(*map(self.container, _OUTSIDE))

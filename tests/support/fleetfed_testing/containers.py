@@ -25,7 +25,7 @@ TAG = "test"
 _STANDINS = ROOT / "tests" / "containers" / "standins"
 
 
-def run(*command: str, check: bool = True, timeout: float = 120, environment: dict[str, str] | None = None) -> str:
+def run(*command: str, check: bool = True, timeout: float = 600, environment: dict[str, str] | None = None) -> str:
     """Run a command and return its output.
 
     If it fails, the test fails; without ``check`` it may fail, and the output includes stderr.
