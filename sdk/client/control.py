@@ -128,6 +128,7 @@ class ControlClient:
         self.connection = config.connection(self.id)
         self._timeout = timeout
         self._behind = 0
+        self._published_list = b""
         self._verifier = self.identity.verifier()
         # The coordinator recognizes a repeated request by its random id, so processes need not agree on numbers.
         self._signer = self.identity.signer(sequence=time.time_ns, randomness=os.urandom)
@@ -325,6 +326,15 @@ class ControlClient:
             await self.request(Command.ROUND_STATUS)
         return self._verifier.revocations if self._verifier.has_list else None
 
+    async def publish_revocations(self, signed: bytes) -> None:
+        """Have the coordinator publish a signed list. The errors are those of `request`."""
+        try:
+            await self.request(Command.KEYS_REVOKE, {"revocations": signed})
+        except NoAnswerError:
+            # A list that revokes the coordinator also voids its response. The published list proves the delivery.
+            if self._published_list != signed:
+                raise
+
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
         try:
             match parse(topic):
@@ -338,6 +348,7 @@ class ControlClient:
                     now = unix_ms()
                     news, _, by = self._verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
                     self._verifier.revoke(news, by=by)
+                    self._published_list = payload
                 case BroadcastTopic(what=Broadcast.STATUS):
                     status, _, _ = self._verifier.open(payload, Status, kind=MessageKind.STATUS, now=unix_ms())
                     async with self._news:

@@ -46,7 +46,7 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
 
     async def send() -> None:
         async with ControlClient(OperatorConfig.load(path)) as client:
-            await client.ask(commands.PublishRevocations(revocations=signed))
+            await client.publish_revocations(signed)
 
     try:
         asyncio.run(send())
