@@ -236,13 +236,12 @@ def test_servers_join_a_new_fleet_by_hand(bed: Bed) -> None:
 
 
 def test_device_joins_with_software_and_data_in_a_private_home(bed: Bed) -> None:
-    (wheel,) = bed.directory.glob("source/0.1.2/dist/*.whl")
-    bed.shell(SECOND, "useradd -m pi; chmod 700 /home/pi")
-    bed.put(SECOND, wheel, f"/home/pi/{wheel.name}")
+    bed.shell(SECOND, "useradd -m pi; chmod 700 /home/pi; python3 -m venv --without-pip /home/pi/venv")
+    bed.clone(FIRST, SECOND, "--transform s,^,home/pi/venv/, -C /opt/fleetfed/current lib")
     bed.put(SECOND, bed.directory / f"{SECOND}.npz", "/home/pi/data/digits.npz")
-    bed.shell(SECOND, f"cd /home/pi; runuser -u pi -- sh -c 'python3 -m venv venv && venv/bin/pip install -q ./{wheel.name}[device]'")
+    bed.shell(SECOND, "chown -R pi: /home/pi")
     line = bed.fleetfed("invite", "device")["invitation"]
-    command = f"cd /home/pi; venv/bin/fleetfed join {line} --data data/digits.npz --set device.data.scale=0.0625"
+    command = f"cd /home/pi; venv/bin/python -m fleetfed.cli join {line} --data data/digits.npz"
     assert bed.shell(SECOND, command).endswith(": connected")
     assert json.loads(bed.shell(SECOND, f"{command} --json"))["changed"] is False
 
