@@ -78,7 +78,9 @@ def members(bed: Bed) -> set[str]:
 
 def assert_no_member_keys(bed: Bed) -> None:
     identities = bed.directory / ".config" / "fleetfed" / "keys" / "identities"
-    assert {path.relative_to(identities).parts[0] for path in identities.rglob("*key*")} == {"operator"}
+    # The online keys of the trust metadata belong to the authority.
+    keys = (path for path in identities.rglob("*key*") if path.stem not in ("snapshot", "timestamp"))
+    assert {path.relative_to(identities).parts[0] for path in keys} == {"operator"}
     assert not list(bed.directory.rglob("*.invitation"))
 
 
@@ -139,7 +141,7 @@ def test_application_is_notified_of_a_release_and_can_read_only_release_files(be
 
 
 def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) -> None:
-    query = 'count(up{role=~"coordinator|enroller|gateway|"} == 1) == 4'
+    query = 'count(up{instance!~"localhost.*"} == 1) == 4'
     bed.wait(CLOUD, f"promtool query instant http://localhost:9090 '{query}' | grep '=>'")
     rules = "import urllib.request as u; print(u.urlopen('http://localhost:9090/api/v1/rules').read())"
     assert '"name":"Fleetfed' in bed.shell(CLOUD, "python3", stdin=rules)
