@@ -30,7 +30,6 @@ def test_rounds_are_masked_and_a_weaker_round_is_rejected(fleet: ComposeFleet) -
 
 
 def test_the_operators_container_allows_plain_rounds(fleet: ComposeFleet) -> None:
-    fleet.pause()
     fleet.operator("keys", "policy", "set", "modes=secure,plain")
     fleet.operator("round", "start", "--mode=plain")
     assert fleet.round()["settings"]["aggregation"]["mode"] == "plain"
