@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, cast
+from typing import IO, Any, Final, NamedTuple, TextIO, cast
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from fleetfed.shared.data import fingerprints, unsupported
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.gzip_log import GzipLog
 from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text, read_lines
@@ -145,11 +146,11 @@ def read_fingerprints(path: Path) -> Fingerprints:
     try:
         reader = _reader(path)
         if reader is _read_table:
-            with unpacked(path) as file, open_text(file) as text:
+            with text_of(path) as text:
                 lines = TextTable(str(path), text, key="", needed=False).lines()
                 return np.fromiter((zlib.crc32(line.encode()) for line in lines), dtype=np.uint32)
         if reader is _read_pair:
-            with unpacked(path) as file:
+            with _unpacked(path) as file:
                 return _array_fingerprints(file, path)
         with zipfile.ZipFile(path) as archive:
             names = sorted(name for name in archive.namelist() if name.endswith(".npy"))
@@ -186,8 +187,7 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
         raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {unsupported.USE_FUNCTION}")
-    with unpacked(path) as file:
-        head = file.read(unsupported.HEAD_BYTES)
+    head = head_of(path)
     if not head:
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; add examples to it")
     if head.startswith(_ZIP):
@@ -202,16 +202,31 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     return _read_pair if path.suffix.lower() == ".npy" or (head[:2] == _IDX and head[2:3] != b"\0") else _read_table
 
 
-def unpacked(path: Path) -> IO[bytes]:
+def _unpacked(path: Path) -> IO[bytes]:
     """Open a file for reading, through gzip where it is compressed."""
     with path.open("rb") as file:
         compressed = file.read(2) == _GZIP
     return cast("IO[bytes]", gzip.open(path) if compressed else path.open("rb"))
 
 
+def head_of(path: Path) -> bytes:
+    """Return the first bytes of a file's content, which tell its format."""
+    with suppress(EOFError, zlib.error, gzip.BadGzipFile), _unpacked(path) as file:
+        return file.read(unsupported.HEAD_BYTES)
+    with path.open("rb") as file:
+        return GzipLog(file).read(unsupported.HEAD_BYTES) or b""
+
+
+@contextmanager
+def text_of(path: Path) -> Iterator[TextIO]:
+    """Open a text file, which may be compressed."""
+    with path.open("rb") as file, open_text(GzipLog(file) if file.peek().startswith(_GZIP) else file) as text:
+        yield text
+
+
 def count_lines(path: Path) -> int:
     """Return the number of lines that are not blank, which is much faster than parsing them."""
-    with unpacked(path) as file, open_text(file) as text:
+    with text_of(path) as text:
         return sum(1 for _ in read_lines(text))
 
 
@@ -334,7 +349,7 @@ def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
         raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
     return _read_newest(
         intake,
-        lambda name: (unpacked(Path(name)), name),
+        lambda name: (_unpacked(Path(name)), name),
         lambda get: Content({"x": get(str(path))}, get(str(labels)) if labels else None),
     )
 
@@ -423,7 +438,7 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
 
 @contextmanager
 def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[_Rows]:
-    with unpacked(path) as file, open_text(file) as text:
+    with text_of(path) as text:
         remedy = "set `label` to the name of the label column (--label in `fleetfed quickstart`)"
         table = TextTable(str(path), text, key=config.label_columns[0], remedy=remedy, needed=targets.needed)
         yield _Rows(table, config, targets)

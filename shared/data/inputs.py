@@ -19,6 +19,8 @@ _SAMPLED: Final = 1 << 18
 """About how many values are compared with the model's range."""
 _FAR: Final = 3.0
 """Times the largest value that a model is made for: beyond it a value is a peak, or in another unit."""
+_IMPOSSIBLE: Final = 100.0
+"""Times that largest value: beyond it a value is a sensor's error code or corrupt, and would dominate the gradient."""
 _PEAKS: Final = 0.1
 """Part of the values other than zero that may be peaks. In another unit nearly all of them are so large."""
 _BELOW: Final = 0.25
@@ -99,6 +101,8 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
         _check_bytes(x, where)
     sample = x[:: 1 + x.size // _SAMPLED].astype(np.float32) * np.float32(factor)
     notes = _compare_range(sample, expected, where) if bounds else ()
+    if bounds:
+        _check_possible(x, factor, expected, where)
     return FittedInput(x, factor, notes or _note_raw_units(sample, expected))
 
 
@@ -129,6 +133,20 @@ def _whole(x: Array, expected: Input, where: str) -> Array:
         remedy = "use the same token or category IDs that the model was trained with"
         raise ExamplesError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {remedy}", good)
     return x
+
+
+def _check_possible(x: Array, factor: float, expected: Input, where: str) -> None:
+    """Raise `ExamplesError` for the examples with a value that cannot be a measurement."""
+    low, high = expected.range
+    limit = _IMPOSSIBLE * max(abs(low), abs(high)) / abs(factor)
+    if max(float(x.max()), -float(x.min())) > limit:
+        good = passes(x, lambda block: np.abs(block.astype(np.float64)) <= limit)
+        wrong = int(np.argmin(good))
+        found = (
+            f"{where}: example {wrong + 1} has values from {x[wrong].min() * factor:g} to {x[wrong].max() * factor:g}"
+        )
+        message = f"{found}, but the model expects {low:g} to {high:g}; check the sensor and its unit"
+        raise ExamplesError(DataProblem.UNFIT, message, good)
 
 
 def _check_bytes(x: Array, where: str) -> None:

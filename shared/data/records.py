@@ -24,7 +24,7 @@ from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.text_table import first_names, open_text, read_lines
+from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.system import extras
@@ -56,7 +56,7 @@ _Columns = dict[str, _Column]
 
 def is_records(path: Path) -> bool:
     """Return whether a path is a Parquet or JSON Lines file."""
-    head = _head(path) if path.is_file() else b""
+    head = files.head_of(path) if path.is_file() else b""
     # Only the name is left if the first line is corrupt.
     by_name = bool(head) and not {".jsonl", ".ndjson"}.isdisjoint(path.suffixes)
     return by_name or head.startswith(_PARQUET) or _JSON_LINES.match(head) is not None
@@ -187,22 +187,17 @@ class _Layout:
             return column.astype(np.float32) if column.dtype.itemsize > 4 else column
 
 
-def _head(path: Path) -> bytes:
-    with files.unpacked(path) as file:
-        return file.read(64)
-
-
 def _batches(path: Path, intake: Intake, size: int = 0) -> Generator[_Columns]:
     """Yield the rows. With the ``size`` of an example, pass over those that are too old to fit into the memory."""
     ignored = {name.casefold() for name in intake.config.ignore}
-    reader = _parquet if _head(path).startswith(_PARQUET) else _json
+    reader = _parquet if files.head_of(path).startswith(_PARQUET) else _json
     yield from filter(None, reader(path, ignored, intake, size))
 
 
 def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
     start = intake.surplus(files.count_lines(path), size) if size else 0
     rows, characters = [], 0
-    with files.unpacked(path) as file, open_text(file) as text:
+    with files.text_of(path) as text:
         for number, line in itertools.islice(read_lines(text), start, None):
             try:
                 row = json.loads(line)

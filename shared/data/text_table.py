@@ -3,7 +3,7 @@
 Anything unambiguous is accepted: a byte order mark, semicolons, blank lines, comments, a repeated header in joined
 files, or a last line truncated by a power cut. Any other row is reported with file, line, column and remedy::
 
-    with path.open("rb") as file, decoded(file) as text:
+    with path.open("rb") as file, open_text(file) as text:
         table = TextTable(str(path), text, key="label")
         for line, cells in table.rows(on_error): ...
 """
@@ -17,7 +17,7 @@ import itertools
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import IO, Any, BinaryIO, Final, TextIO, cast
+from typing import IO, Any, Final, TextIO, cast
 
 from fleetfed.shared.data.unsupported import USE_FUNCTION
 from fleetfed.shared.errors import ConfigError
@@ -48,31 +48,26 @@ def _as_latin1(error: UnicodeError) -> tuple[str, int]:
 codecs.register_error("fleetfed-latin1", _as_latin1)
 
 
-def open_text(file: IO[bytes]) -> TextIO:
+def open_text(file: IO[bytes] | io.RawIOBase) -> TextIO:
     """Return the text of a file that is open at its beginning, in the encoding that its first bytes indicate."""
-    begin = file.read(4)
-    file.seek(0)
+    buffered = io.BufferedReader(cast("io.RawIOBase", file))
+    begin = buffered.peek(4)[:4]
     encoding = next((name for mark, name in _ENCODINGS if begin.startswith(mark)), "utf-8")
     # Without a byte order mark, zeros next to the first two letters indicate UTF-16.
     if [byte == 0 for byte in begin] == [False, True, False, True]:
         encoding = "utf-16-le"
     elif [byte == 0 for byte in begin] == [True, False, True, False]:
         encoding = "utf-16-be"
-    return io.TextIOWrapper(cast("BinaryIO", file), encoding=encoding, errors="fleetfed-latin1")
+    return io.TextIOWrapper(buffered, encoding=encoding, errors="fleetfed-latin1")
 
 
 def read_lines(text: TextIO) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each line that is not blank. A null byte replaces text that is lost or too long."""
     for number in itertools.count(1):
         progress.advance()
-        try:
-            line = rest = text.readline(MAX_LINE)
-            while len(rest) == MAX_LINE and not rest.endswith("\n"):
-                line, rest = "\0\n", text.readline(MAX_LINE)
-        except EOFError:
-            # A compressed log has no end marker while it is written.
-            yield number, "\0"
-            return
+        line = rest = text.readline(MAX_LINE)
+        while len(rest) == MAX_LINE and not rest.endswith("\n"):
+            line, rest = "\0\n", text.readline(MAX_LINE)
         if not line:
             return
         if not line.isspace():

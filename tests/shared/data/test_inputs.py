@@ -99,7 +99,7 @@ def test_inputs_are_scaled_for_the_model_or_produce_a_warning(
 
 def test_isolated_peaks_and_tiny_values_produce_only_a_warning(tmp_path: Path) -> None:
     peak = GRAVITY.copy()
-    peak[7, 2] = 900
+    peak[7, 2] = 90
     for x, says in ((peak, "check the 1 values"), (GRAVITY / 1000, "uses the same unit")):
         data = load(DataConfig(path=write_npz(tmp_path / "d.npz", x=x, y=np.zeros(50))), card(range=(-1.5, 1.5)))
         assert says in data.notes[0]

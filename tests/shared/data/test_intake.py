@@ -7,7 +7,9 @@ import json
 import os
 import sqlite3
 import tracemalloc
+import zlib
 from contextlib import closing
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -19,9 +21,10 @@ import soundfile
 from pyarrow import parquet
 
 from fleetfed.device import Examples
+from fleetfed.shared.data import sources, store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.errors import DataError, DataProblem
 from tests.shared.data.examples import card, write_image
 
 CARD = card(shape=(2,))
@@ -185,3 +188,83 @@ def test_skipping_changes_none_of_the_callers_arrays() -> None:
     y[1] = 0
     assert load(DataConfig(), CARD, arrays=(x, y, w)).x[:, 0].tolist() == list(range(2, 20))
     assert x.tolist() == examples()[0]
+
+
+@pytest.mark.parametrize("kind", ["csv", "jsonl"])
+@pytest.mark.parametrize("zeros", [0, 5000])
+@pytest.mark.parametrize("torn", [3, 1500])
+def test_compressed_log_that_continues_after_a_power_cut_loses_one_line(
+    tmp_path: Path, kind: str, zeros: int, torn: int
+) -> None:
+    config, path = write(kind, tmp_path, *examples(2000)), tmp_path / f"data.{kind}"
+    lines, at, logger = path.read_bytes().splitlines(True), torn + 1 + (kind == "csv"), zlib.compressobj(wbits=31)
+    before = logger.compress(b"".join(lines[:at])[:-2]) + logger.flush(zlib.Z_SYNC_FLUSH)
+    path.write_bytes(before + bytes(zeros) + gzip.compress(b"".join(lines[at:])))
+    assert read(config, "skipped 1 ") == [n for n in range(2000) if n != torn]
+
+
+def test_gzip_member_with_a_wrong_checksum_is_skipped_and_counted(tmp_path: Path) -> None:
+    config, path = write("csv", tmp_path, *examples()), tmp_path / "data.csv"
+    lines = path.read_bytes().splitlines(True)
+    members = (gzip.compress(b"".join(part), 0) for part in (lines[:11], lines[11:15], lines[15:]))
+    path.write_bytes(b"".join(members).replace(b"11.0,", b"41.0,"))
+    assert read(config, "skipped 4 ") == [*range(10), *range(14, 20)]
+
+
+@pytest.mark.parametrize("code", [65535.0, -9999.0])
+def test_example_with_the_error_code_of_a_sensor_is_skipped(tmp_path: Path, code: float) -> None:
+    x, y = examples()
+    x[0][1] = code
+    data = load(write("csv", tmp_path, x, y), replace(CARD, inputs=(replace(CARD.inputs[0], range=(0.0, 20.0)),)))
+    assert data.x.tolist() == x[1:]
+    assert data.notes[0].startswith("skipped 1 ")
+
+
+@pytest.mark.parametrize("dtype", [b"<z8", b"(,8", b"f,("])
+def test_store_row_with_a_corrupt_dtype_is_skipped(tmp_path: Path, dtype: bytes) -> None:
+    config, row = write("store", tmp_path, *examples()), store.pack({"x": np.zeros(2)}).replace(b"<f8", dtype)
+    with closing(sqlite3.connect(tmp_path / "data.store/examples.db")) as connection, connection:
+        connection.execute("UPDATE examples SET arrays = ? WHERE id = 1", (row,))
+    assert read(config, "skipped 1 ") == list(range(1, 20))
+
+
+def test_store_row_with_a_corrupt_id_does_not_hide_later_rows(tmp_path: Path) -> None:
+    config, path = write("store", tmp_path, *examples()), tmp_path / "data.store/examples.db"
+    data = bytearray(path.read_bytes())
+    page = root_page(path, "examples")
+    # The page's header has 8 bytes, and then the offset of each row. A row starts with its length and its id.
+    at = page + int.from_bytes(data[page + 10 : page + 12]) + 1
+    assert data[at] == 2
+    data[at] = 120
+    path.write_bytes(data)
+    # The wrong id also misleads the binary search for its neighbors.
+    assert set(load(config, CARD).x[:, 0]) >= set(range(5, 20))
+
+
+def root_page(path: Path, name: str) -> int:
+    """Return the offset of a table or an index in a database."""
+    with closing(sqlite3.connect(path)) as connection:
+        (page,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (name,)).fetchone()
+    return int(page - 1) * 4096
+
+
+def test_store_with_a_corrupt_index_keeps_its_examples_and_fingerprints(tmp_path: Path) -> None:
+    config, path = write("store", tmp_path, *examples()), tmp_path / "data.store/examples.db"
+    before = sources.stamp(config), store.fingerprints(path.parent).tolist()
+    with path.open("r+b") as file:
+        file.seek(root_page(path, "by_time"))
+        file.write(bytes(4096))
+    assert (sources.stamp(config), store.fingerprints(path.parent).tolist()) == before
+    assert len(load(config, CARD)) == 20
+
+
+@pytest.mark.parametrize("kind", ["npz", "parquet", "csv"])
+def test_file_with_a_corrupt_end_is_unreadable_and_not_missing(tmp_path: Path, kind: str) -> None:
+    config, path = write(kind, tmp_path, *examples()), tmp_path / f"data.{kind}"
+    data = bytearray(gzip.compress(path.read_bytes()) if kind == "csv" else path.read_bytes())
+    # These are the offset of the archive's directory, the footer's length, and the checksum.
+    data[-4 if kind == "npz" else -8] ^= 0x55
+    path.write_bytes(data)
+    with pytest.raises(DataError, match="is corrupt") as caught:
+        load(config, CARD)
+    assert caught.value.problem is DataProblem.UNREADABLE
