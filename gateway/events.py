@@ -298,6 +298,11 @@ class SiteConnected:
 
 
 @dataclass(frozen=True, slots=True)
+class BrokerRestarted:
+    """The site's broker is connected again, and has lost its state."""
+
+
+@dataclass(frozen=True, slots=True)
 class SiteInterrupted:
     """The connection to the site's broker was lost or restored. Devices may need until ``awake`` to reconnect."""
 
@@ -343,6 +348,7 @@ Event = (
     | DeviceCountArrived
     | DeviceListArrived
     | CoordinatorsChanged
+    | BrokerRestarted
 )
 """Everything that `GatewayMachine` handles."""
 

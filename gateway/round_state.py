@@ -630,6 +630,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return away.union(*(each.awaited for each in self._participants.values()))
 
     @property
+    def answers_wanted(self) -> int:
+        """The number of expected devices, or more if the cohort needs some that are away."""
+        return max(len(self.expected), min(self.answered + self._shortfall, len(self.expected) + len(self._away)))
+
+    @property
     def failed(self) -> set[str]:
         """Invited devices without an update, if the sum lacks its cohort. Declines count only if others trained."""
         if not self._shortfall:

@@ -340,7 +340,7 @@ class Gateway(Service):
 
     async def say_goodbye(self) -> None:
         """Notify the site and the tier above that this gateway is stopping."""
-        self._roster.save(self.clock())
+        self._roster.save(self.clock(), is_last=True)
         self._bulletin.flush()
         gone = self._presence.say(self.last_state)
         if self._below is self._above:
@@ -402,6 +402,8 @@ class Gateway(Service):
             self._await_members()
             self._site_connected.set()
         else:
+            if not session_present:
+                self._handle(ev.BrokerRestarted())
             self._await_reconnects()
 
     def _announce_to_site(self) -> None:

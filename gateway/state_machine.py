@@ -28,6 +28,7 @@ from fleetfed.gateway.closing import close_time
 from fleetfed.gateway.device_list import DeviceListing
 from fleetfed.gateway.members import Members
 from fleetfed.gateway.results import SiteResults
+from fleetfed.gateway.roll_call import RollCall
 from fleetfed.gateway.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
@@ -129,6 +130,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.served: ev.ModelServed | None = None
         self._pending: ev.UpstreamPlanArrived | None = None
         self._undecided = False
+        self._roll_call = RollCall()
         self._early_commit: ev.CommitArrived | None = None
         self._published = b""
         self._published_results = Results()
@@ -193,7 +195,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         """Return the earliest deadline of the round, the device count and the device list, in unix milliseconds."""
         # Without a connection a device count cannot be sent, and would stay due forever.
         reports = [self._device_count_due, self.listing.next_deadline()] if self._connected else []
-        times = [self.round.next_deadline() if self.round else None, *reports]
+        times = [self.round.next_deadline() if self.round else None, self._roll_call.due, *reports]
         if self._pending is not None and self._undecided:
             times.append(min(self.context.settled, self._pending.plan.expires))
         return min((time for time in times if time is not None), default=None)
@@ -251,7 +253,11 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.SiteConnected(settled, awake):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._to_round(event, now)
+            case ev.BrokerRestarted():
+                self._roll_call.start(self.members.connected(), now)
+                return []
             case ev.SiteInterrupted(awake):
+                self._roll_call.interrupt()
                 self.context = replace(self.context, awake=max(awake, self.context.awake))
                 return self._to_round(event, now)
             case ev.UpstreamConnected():
@@ -266,6 +272,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 return self._to_round(event, now)
             case TimerFired():
                 return [
+                    *self._end_roll_call(now),
                     *self._to_round(event, now),
                     *self._open_if_served(now),
                     *self._send_device_count(now),
@@ -525,6 +532,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 return []
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
                 news = self.members.take_presence(kind, member, presence, now=now)
+                self._roll_call.hear((kind, member))
                 # A device repeats its presence when it may have missed a message.
                 told: list[ev.Instruction] = []
                 if kind is MemberKind.DEVICE and presence is not None:
@@ -537,6 +545,16 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 transfer = presence.transfer if presence else ""
                 changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
                 return [*told, *self._to_round(changed, now)]
+
+    def _end_roll_call(self, now: int) -> list[ev.Instruction]:
+        """Apply the wills that a restarted broker has lost."""
+        out: list[ev.Instruction] = []
+        if silent := self._roll_call.take_silent(now):
+            for (kind, name), presence in self.members.connected().items():
+                if (kind, name) in silent:
+                    will = replace(presence, state=MemberState.LOST, since=now)
+                    out += self._take_report(ev.PresenceArrived(kind=kind, member=name, presence=will), now)
+        return out
 
     def _send_devices(self, now: int) -> list[ev.Instruction]:
         due = self.listing.next_deadline()
@@ -564,7 +582,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             model_version=self.served.version if self.served else 0,
             round=rnd.record.plan.round if rnd else 0,
             answered=rnd.answered if rnd else 0,
-            expected=len(rnd.expected) if rnd else 0,
+            expected=rnd.answers_wanted if rnd else 0,
             awaited=rnd.awaited if rnd else (),
             until=close_time(rnd.record.plan, rnd.context.level) if rnd else 0,
         )

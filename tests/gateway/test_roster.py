@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from fleetfed.gateway.members import Members
-from fleetfed.gateway.roster import KEPT, RosterFile
+from fleetfed.gateway.roster import KEPT, REFRESH, RosterFile
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
 
-def say(members: Members, name: str, state: MemberState) -> None:
+def say(members: Members, name: str, state: MemberState, now: int = 1) -> None:
     presence = Presence(state=state, session=1, serial=ord(name), labels={"ward": "3"})
-    members.take_presence(MemberKind.DEVICE, name, presence, now=1)
+    members.take_presence(MemberKind.DEVICE, name, presence, now=now)
 
 
 def restored(path: Path) -> dict[str, tuple[MemberState, int, dict[str, str]]]:
@@ -20,7 +22,7 @@ def restored(path: Path) -> dict[str, tuple[MemberState, int, dict[str, str]]]:
     return {name: (each.state, each.presence.serial, each.presence.labels) for name, each in members.devices()}
 
 
-def test_roster_is_written_only_when_the_membership_changes(tmp_path: Path) -> None:
+def test_roster_is_written_at_once_only_when_the_membership_changes(tmp_path: Path) -> None:
     roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
     for name in "abc":
         say(members, name, MemberState.READY)
@@ -40,3 +42,17 @@ def test_roster_is_written_only_when_the_membership_changes(tmp_path: Path) -> N
 def test_corrupt_roster_is_ignored(tmp_path: Path) -> None:
     (path := tmp_path / "roster.bin").write_bytes(bytes(50))
     assert restored(path) == {}
+
+
+@pytest.mark.parametrize(("uptime", "is_last"), [(REFRESH, False), (5000, True)])
+def test_restart_keeps_how_long_devices_were_away(tmp_path: Path, uptime: int, is_last: bool) -> None:
+    roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
+    for name in "ab":
+        say(members, name, MemberState.LOST)
+    roster.save(1)
+    say(members, "b", MemberState.READY, now=3001)
+    roster.save(1 + uptime, is_last=is_last)
+    roster = RosterFile(path, members := Members(), now=KEPT)
+    assert [(KEPT - each.seen, each.absence) for _, each in members.devices()] == [(uptime, 0), (0, 3000)]
+    roster.save(2 * KEPT - uptime)
+    assert list(restored(path)) == ["b"]

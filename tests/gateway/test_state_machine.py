@@ -23,6 +23,7 @@ from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.journal import Journal, round_rows
+from fleetfed.gateway.roll_call import ROLL_CALL
 from fleetfed.gateway.round_state import (
     GatewayContext,
     RoundMachine,
@@ -576,3 +577,25 @@ def test_site_whose_sums_keep_falling_short_stops_inviting_its_devices(fifth: st
     for _ in range(10):
         site.round(*TEN[: 3 + owners], meanwhile=answer)
     assert invited == wasted
+
+
+def test_device_that_went_off_with_the_broker_becomes_lost() -> None:
+    site = Site("early", "late", "off")
+    site.say("asleep", MemberState.SLEEPING)
+    site.machine.handle(ev.SiteInterrupted(T0), T0)
+    site.say("early", MemberState.READY)
+    site.machine.handle(ev.BrokerRestarted(), T0)
+    site.say("late", MemberState.READY)
+    site.machine.handle(TimerFired(), T0 + ROLL_CALL - 1)
+    assert site.machine.next_deadline() == T0 + ROLL_CALL
+    site.machine.handle(TimerFired(), T0 + ROLL_CALL)
+    assert [name for name, each in site.machine.members.devices() if each.state is MemberState.LOST] == ["off"]
+
+
+def test_progress_includes_the_lost_devices_that_the_cohort_needs() -> None:
+    site = Site(*TEN)
+    for name in TEN[1:]:
+        site.say(name, MemberState.LOST)
+    site.machine.handle(plan_event(1, secure=FLEET.secure(minimum_cohort=5)), T0)
+    assert site.machine.round is not None
+    assert site.machine.round.answers_wanted == 5

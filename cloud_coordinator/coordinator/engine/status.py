@@ -145,7 +145,8 @@ def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
     why = f"start_when = {wanted}" + (f", minus {wanted - needed} revoked or absent" if needed < wanted else "")
     setting, minimum = max(settings.minimum_contributors.items(), key=lambda each: each[1])
     if machine.fleet.possible < minimum and minimum > wanted:
-        why = f"a version needs {setting} = {minimum}"
+        away = machine.fleet.possible - ready
+        why = f"a version needs {setting} = {minimum}" + (f", and {away} may return" if away else "")
     problems = aborts.tally(fleet.problems())
     not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
     return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"

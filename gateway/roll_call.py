@@ -1,0 +1,46 @@
+"""Find the members that went off while their broker was down. A broker that restarts sends no wills. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from fleetfed.shared.wire.topics import MemberKind
+
+ROLL_CALL: Final = 180_000
+"""Milliseconds in which a running member notices the restart, reconnects and repeats its presence."""
+
+MemberKey = tuple[MemberKind, str]
+
+
+class RollCall:
+    """Tracks who has repeated their presence.
+
+    Attributes:
+        due: when to call `take_silent`, in unix milliseconds; None without a roll call.
+    """
+
+    def __init__(self) -> None:
+        self.due: int | None = None
+        self._heard: set[MemberKey] = set()
+        self._silent: set[MemberKey] = set()
+
+    def interrupt(self) -> None:
+        """Note an interruption. Presence may then arrive before the gateway knows whether the broker has restarted."""
+        self._heard.clear()
+
+    def start(self, connected: Iterable[MemberKey], now: int) -> None:
+        """Expect a presence from each member that was connected."""
+        self._silent, self.due = set(connected) - self._heard, now + ROLL_CALL
+
+    def hear(self, member: MemberKey) -> None:
+        """Record a presence."""
+        self._heard.add(member)
+        self._silent.discard(member)
+
+    def take_silent(self, now: int) -> set[MemberKey]:
+        """End a roll call that is due, and return who has not answered."""
+        if self.due is None or now < self.due:
+            return set()
+        silent, self._silent, self.due = self._silent, set(), None
+        return silent
