@@ -5,7 +5,7 @@ A backup is a tar file. Its database is always SQLite, and can be restored into 
     backup.json      what it is a backup of, and the SHA-256 of the database
     coordinator.db   one consistent snapshot
     blobs/HASH       the objects that the snapshot names
-    audit.head  audit.jsonl  trust.bin
+    audit.head  audit.jsonl  audit-TIME.*  trust.bin
 
 It holds no key, and nothing that the coordinator must destroy: no secret or partial sum of the open round.
 So the open round cannot continue from it.
@@ -38,7 +38,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, Coordinato
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
-from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, signed_part
+from fleetfed.shared.audit.log import FILE_NAME, LOG, RESTORE, AuditEntry, signed_part
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.schema import SchemaError
@@ -166,7 +166,7 @@ def _write(
     for name in sorted(names | optional):
         if name not in optional or blobs.has(name):
             add(f"blobs/{name.hex()}", blobs.get(name))
-    for file in sorted(files.keys() & {"audit.head", LOG, TRUST}):
+    for file in sorted(name for name in files if name == TRUST or FILE_NAME.fullmatch(name)):
         add(file, files[file])
     for task in tasks:
         # A task that was just configured has no database yet.
@@ -176,8 +176,12 @@ def _write(
     return about
 
 
+def _earlier_logs(directory: Path) -> list[Path]:
+    return [path for path in directory.glob("audit-*") if FILE_NAME.fullmatch(path.name)]
+
+
 def _local_files(state: Path) -> dict[str, bytes]:
-    found = signed_part(state / LOG) | {path: path.read_bytes() for path in state.glob(TRUST)}
+    found = signed_part(state / LOG) | {path: path.read_bytes() for path in (*state.glob(TRUST), *_earlier_logs(state))}
     return {path.name: content for path, content in found.items()}
 
 
@@ -228,7 +232,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
                     _load(own, own_blobs, source, own_replaced)
             fetch_files(state, store)
             _load(store, blobs, unpacked, replaced)
-            for names in ((TRUST,), ("audit.head", LOG)):
+            for names in ((TRUST,), (*(path.name for path in _earlier_logs(unpacked)), "audit.head", LOG)):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
                         write_atomic(state / name, (unpacked / name).read_bytes())

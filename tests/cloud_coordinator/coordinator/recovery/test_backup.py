@@ -12,9 +12,11 @@ from fleetfed_testing.signed_fleet import T0, SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.audit.check import read_logs
+from fleetfed.shared.audit.log import LOG, AuditLog, read_log
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
 
@@ -117,3 +119,18 @@ async def test_a_release_can_be_rolled_back_after_a_restore_on_another_machine(s
     second.open()
     assert not (await second.ask(Command.RELEASE_ROLLBACK)).error
     assert second.coordinator.context.blobs.has(second.manifest().releases[0].file.digest)
+
+
+async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_keys(
+    start: Start, tmp_path: Path
+) -> None:
+    world, file = start("own"), tmp_path / "fleet.tar"
+    await world.close()
+    state = world.config.state
+    for now, each in enumerate((world.fleet.identity("other", Role.COORDINATOR, "_"), world.identity), T0):
+        AuditLog(state, each.key, each.encoded_certificate).append(now=now)
+    write_backup(world.config, file, now=T0 + 2)
+    state.rename(tmp_path / "lost")
+    restore_backup(world.config, file, now=T0 + 3)
+    reports = read_logs(state / LOG, world.identity, since=0, wanted=bool)
+    assert [each.problem for each in reports.values()] == [""] * 3
