@@ -195,7 +195,11 @@ groups:
   - name: fleetfed-expiry
     rules:
       - alert: FleetfedCertificateExpires
-        expr: fleetfed_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        # An enrolled device renews halfway through its lifetime, so it may routinely have less than 60 days left.
+        expr: >-
+          fleetfed_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or (fleetfed_certificate_expiry_timestamp_seconds - time() < 60 * 86400
+          unless on (job, instance) fleetfed_build_info{role="device"})
         for: 1m
         labels: {severity: ticket, failure: version_skew}
         annotations:

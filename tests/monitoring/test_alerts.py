@@ -75,6 +75,19 @@ def test_trust_expiry_alert_fires_60_days_ahead(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("promtool")
+def test_certificate_alert_fires_60_days_ahead_except_for_devices(tmp_path: Path) -> None:
+    def series(role: str, days: int) -> dict[str, str]:
+        return {
+            'fleetfed_certificate_expiry_timestamp_seconds{instance="a"}': f"{days * 86400}x200",
+            f'fleetfed_build_info{{instance="a",role="{role}"}}': "1x200",
+        }
+
+    cases = [("gateway", 61, 0), ("gateway", 60, 1), ("device", 45, 0), ("device", 14, 1)]
+    done = _replay(tmp_path, [("FleetfedCertificateExpires", series(role, days), fires) for role, days, fires in cases])
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.needs("promtool")
 def test_alert_replay_fails_when_an_expected_alert_does_not_fire(tmp_path: Path) -> None:
     assert _replay(tmp_path, [("FleetfedRoundsWait", HEALTHY, 1)]).returncode != 0
 

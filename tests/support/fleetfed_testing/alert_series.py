@@ -60,7 +60,7 @@ HEALTHY: Final[Series] = _CLOUD | {
     north("fleetfed_connects_total", 'side="site"'): "1x200",
     north("fleetfed_disk_free_bytes"): "50x200",
     north("fleetfed_disk_size_bytes"): "100x200",
-    north("fleetfed_certificate_expiry_timestamp_seconds", 'certificate="identity"'): "2592000x200",
+    north("fleetfed_certificate_expiry_timestamp_seconds", 'certificate="identity"'): "31536000x200",
     north("fleetfed_trust_expiry_timestamp_seconds", 'metadata="root"'): "31536000x200",
     north("fleetfed_trust_expiry_timestamp_seconds", 'metadata="timestamp"'): "86400x200",
     north("fleetfed_trust_stale"): "0x200",
