@@ -46,9 +46,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOpened:
-    """The broker accepted the connection and its subscriptions; ``session_present``: it still had the session."""
-
-    session_present: bool
+    """The broker accepted the connection and its subscriptions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,7 +260,7 @@ class DeviceSession:
             self._events.put(LinkProbed(sent))
 
     async def _on_connect(self, session_present: bool) -> None:
-        self._events.put(ConnectionOpened(session_present))
+        self._events.put(ConnectionOpened())
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
         self._handled.clear()

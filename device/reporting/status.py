@@ -20,6 +20,7 @@ from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_unsynced
 from fleetfed.shared.trust.policy import PrivacyFloor
 
@@ -172,7 +173,7 @@ class StatusFile:
         if not 0 <= now - self._touched_at < TOUCH_INTERVAL * 1000:
             self._touched_at = now
             with contextlib.suppress(OSError):
-                os.utime(self._path)
+                health.touch(self._path)
         return self._touched_at + round(TOUCH_INTERVAL * 1000)
 
     def write(self, now: int, wire: ByteCount, facts: Mapping[str, Any]) -> None:

@@ -283,7 +283,7 @@ class Service(ABC):
         # Keepalive packets change the traffic counts, which is not worth a write to flash.
         content = repr([value for name, value in status.items() if not name.startswith(("updated", "wire"))])
         if idle and content == self._written and path.exists():
-            write = partial(os.utime, path, (unix_ms() / 1000,) * 2)
+            write = partial(health.touch, path)
         else:
             write = partial(write_unsynced, path, (json.dumps(status, indent=2, sort_keys=True) + "\n").encode())
         try:

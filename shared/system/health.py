@@ -7,11 +7,12 @@ or the service is down. Its ``not_ready_reason`` explains why a running service 
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import console
 
@@ -39,6 +40,16 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
     if age > old:
         return f"the status is {age:.0f} s old, but the limit is {old:.0f} s: the service is not running or is stuck"
     return str(not_ready_reason)
+
+
+def touch(path: Path) -> None:
+    """Show that a service runs without rewriting its status file, which would wear out flash memory.
+
+    Raises:
+        OSError: the file is missing or not writable.
+    """
+    # Readers compare the time with this machine's clock, which a network file system would not use.
+    os.utime(path, (unix_ms() / 1000,) * 2)
 
 
 def read(path: Path) -> dict[str, Any]:

@@ -205,7 +205,7 @@ class SimulatedDeviceSession:
 
     def linked(self, link: Link, *, session_present: bool) -> None:
         self.link = link
-        self._events.put(ConnectionOpened(session_present))
+        self._events.put(ConnectionOpened())
 
     def lost(self, link: Link) -> None:
         self.link = None

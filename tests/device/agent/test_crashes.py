@@ -121,7 +121,7 @@ class FakeSession:
         self.world.session = self
 
     def begin(self) -> None:
-        self._events.put(ConnectionOpened(False))
+        self._events.put(ConnectionOpened())
         for topic in sorted(self.filters & set(self.world.retained)):
             self.deliver(topic, self.world.retained[topic])
 

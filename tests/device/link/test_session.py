@@ -95,7 +95,7 @@ def test_published_message_is_acknowledged_delivered_and_retained(
     any_broker: RunningBroker, device: MakeDevice
 ) -> None:
     one = device(any_broker.config("d-1"), "news/#", connected=False)
-    assert one.get(ConnectionOpened) == ConnectionOpened(session_present=False)
+    one.get(ConnectionOpened)
     token = one.session.publish("news/today", b"hello", retain=True)
     events = [one.inbox.get(timeout=PATIENCE) for _ in range(2)]
     assert PublishDone(token) in events
@@ -133,7 +133,7 @@ def test_messages_queued_while_offline_arrive_after_reconnect(any_broker: Runnin
         for number in range(5):
             assert two.confirmed(two.session.publish("news", b"%d" % number)) is None
         proxy.target = target
-        assert one.get(ConnectionOpened) == ConnectionOpened(session_present=True)
+        one.get(ConnectionOpened)
         assert one.collect(5) == [b"0", b"1", b"2", b"3", b"4"]
         for topic in ("dropped", "added"):
             two.confirmed(two.session.publish(topic, topic.encode()))
