@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+import subprocess
+import sys
+
 from fleetfed.shared.system import memory
 
 
@@ -13,3 +16,18 @@ def test_only_read_only_file_mappings_without_anonymous_pages_are_selected() -> 
     )
     kept = [line.split()[-1] for line in memory._without_own_pages(smaps)]
     assert kept == ["/lib/a.so", "/models/m.tflite"]
+
+
+def test_trim_for_a_small_model_collects_garbage_once_in_50_calls() -> None:
+    # The allocator's settings cannot be undone, so this needs its own process.
+    script = """
+import gc
+from fleetfed.shared.system import memory
+memory.configure_allocator()
+gc.disable()
+gc.callbacks.append(lambda phase, _: phase == "stop" and print(call))
+for call in range(1, 121):
+    memory.trim(1000)
+gc.callbacks.clear()
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == ["50", "100"]

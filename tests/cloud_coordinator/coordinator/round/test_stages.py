@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig, StorageConfig
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.shared.control.states import State
@@ -100,3 +100,22 @@ async def test_a_hold_that_arrives_while_a_release_is_prepared_prevents_that_rel
     await world.run_round(north)
     assert (world.manifest().version, registry.released_version) == (4, 2)
     await world.close()
+
+
+@pytest.mark.parametrize(("rounds", "kept"), [(0, [1, 7, 8, 9, 10]), (12, [*range(1, 11)])])
+async def test_history_is_trimmed_unless_a_run_of_fixed_length_counts_it(
+    tmp_path: Path, rounds: int, kept: list[int]
+) -> None:
+    storage = StorageConfig(keep_versions=2, keep_rounds=2, keep_history=3)
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50, rounds=rounds), storage=storage)
+    try:
+        await world.join(north := ScriptedGateway(world.fleet, "north", ["a", "b", "c"]))
+        for _ in range(9):
+            await world.run_round(north)
+        assert sorted(each.number for each in world.store.rounds(limit=20)) == kept
+        await world.restart()
+        await world.join(north)
+        await world.run_round(north)
+        assert (world.manifest().version, world.store.history(11).rounds) == (11, 10)
+    finally:
+        await world.close()
