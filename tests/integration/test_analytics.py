@@ -11,12 +11,14 @@ import numpy as np
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.monitored_fleet import digits
+from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import run
 from fleetfed.sdk.local import layout
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.wire.messages import Command
 
 
 async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
@@ -84,6 +86,12 @@ async def test_new_examples_start_one_round(tmp_path: Path) -> None:
             fleet.settings, device=device, data={name: {"path": str(tmp_path / "data.csv")} for name in fleet.devices}
         )
         await fleet.start()
+        await fleet.begin(1)
+        await fleet.finished(1)
+        # A round that opens before the gateway has reported the rest would wait for new examples until its deadline.
+        async with asyncio.timeout(PATIENCE):
+            while (await fleet.ask(Command.ROUND_STATUS))["devices_ready"]:  # noqa: ASYNC110 - another process
+                await asyncio.sleep(0.1)
         await fleet.begin(0)
         status = await fleet.until(lambda status: "few_new_examples" in status.waiting_for)
         assert status.version == 2
