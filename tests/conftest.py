@@ -1,5 +1,6 @@
 """Fixtures for all tests: certificates and real brokers."""
 
+import atexit
 import gc
 import os
 import shutil
@@ -68,6 +69,11 @@ if os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > 2 << 30:
     os.environ.setdefault("TMPDIR", str(MEMORY))
     tempfile.tempdir = None
 
+# Commands would find and use the developer's operator.toml. Some modules copy the environment when they are imported.
+os.environ.pop("FLEETFED_CONFIG", None)
+os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp()
+atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
+
 # The same examples in every run, and no verdict on how fast a shared machine was just now.
 settings.register_profile("fleetfed", derandomize=True, deadline=None)
 settings.load_profile("fleetfed")
@@ -82,16 +88,12 @@ _DEAR = (
 """What takes most of the time."""
 
 
+@pytest.fixture(autouse=True)
 def _empty_user_config() -> Iterator[None]:
-    """Hide the developer's ``operator.toml`` and that of any other test, which commands would find and use."""
+    """Hide the ``operator.toml`` that another test has installed for the user."""
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        patch.delenv("FLEETFED_CONFIG", raising=False)
         patch.setenv("XDG_CONFIG_HOME", directory)
         yield
-
-
-user_config_of_fixtures = pytest.fixture(_empty_user_config, scope="session", autouse=True, name="shared_user_config")
-user_config_of_test = pytest.fixture(_empty_user_config, autouse=True, name="user_config")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
