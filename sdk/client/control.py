@@ -172,6 +172,10 @@ class ControlClient:
     ) -> None:
         await self._stop()
 
+    def for_task(self, task: str) -> ControlClient:
+        """Return a client for another task, which is not connected yet."""
+        return ControlClient(replace(self.config, task=task), timeout=self._timeout)
+
     async def ask(self, operation: Operation[R], *, timeout: float | None = None) -> R:
         """Send a command of `fleetfed.shared.control.commands` to the coordinator, and return its typed reply.
 

@@ -46,7 +46,7 @@ class Feed:
 
     def __init__(self, client: ControlClient) -> None:
         self.view = View(fleet=client.topics.fleet, operator=client.id, task=client.identity.task or DEFAULT)
-        self._client = client
+        self.client = client
         self._measured = 0
         self._changed = asyncio.Event()
         self._wanted = asyncio.Event()
@@ -80,7 +80,7 @@ class Feed:
         self._wanted.set()
 
     async def _follow_statuses(self) -> None:
-        async for status in self._client.watch():
+        async for status in self.client.watch():
             self._take(status)
             self.refresh()
 
@@ -104,7 +104,7 @@ class Feed:
 
     async def _ask(self) -> View:
         """Request everything that the published status does not contain."""
-        client = self._client
+        client = self.client
         status = await client.ask(commands.GetStatus(), timeout=_AWAY if client.is_away else None)
         fleet = await ask_gateways(client)
         listed = await _if_known(ask_devices(client, commands.ListDevices(limit=_DEVICES)))

@@ -17,6 +17,8 @@ address, so the seventh tab would hang.
     GET    /copy      the page with its data inside
     POST   /command   ``{"command": …, "arguments": …}``, for the coordinator
     =====  =========  ==========================================================
+
+With ``?task=NAME``, a request is for another task than the client's.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ import shutil
 import tempfile
 import threading
 import webbrowser
+from collections import defaultdict
 from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path
@@ -40,6 +43,7 @@ from aiohttp import web
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.feed import Feed
+from fleetfed.sdk.client.dashboard.task_feeds import TaskFeeds
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.access import controls_fleet
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
@@ -99,7 +103,7 @@ class Changes:
 
 
 class Dashboard:
-    """Serves the page of a client's fleet. Use as an asynchronous context manager.
+    """Serves the pages of all tasks of a client's fleet. Use as an asynchronous context manager.
 
     Args:
         client: a connected client.
@@ -109,16 +113,16 @@ class Dashboard:
         config: the configuration file that the commands shown on the page must name, or empty if they need none.
 
     Attributes:
-        feed: the source of the displayed data.
+        feed: the source of the data of the client's own task.
     """
 
     def __init__(self, client: ControlClient, *, port: int = 0, read_only: bool = False, config: str = "") -> None:
-        self.feed = Feed(client)
+        self._feeds = TaskFeeds(client)
+        self.feed = self._feeds.own
         self.read_only = read_only or not controls_fleet(client.identity.certificate)
         self.token = secrets.token_urlsafe(24)
-        self._client = client
         self._port = port
-        self._changes = Changes()
+        self._changes: defaultdict[str, Changes] = defaultdict(Changes)
         self._redirects: list[Path] = []
         self._fixed = {"read_only": self.read_only, "config": config}
 
@@ -147,6 +151,7 @@ class Dashboard:
         for directory in self._redirects:
             shutil.rmtree(directory, ignore_errors=True)
         await self._runner.cleanup()
+        await self._feeds.close()
         with contextlib.suppress(asyncio.CancelledError, FleetFedError):
             await self._following
 
@@ -180,23 +185,28 @@ class Dashboard:
             token = request.headers.get("x-token", "").encode(errors="replace")
             if not hmac.compare_digest(token, self.token.encode()):
                 raise _Rejection(HTTPStatus.FORBIDDEN, "open the address that `fleetfed dashboard` printed")
+            try:
+                feed = self._feeds.get(request.query.get("task", ""))
+            except FleetFedError as error:
+                raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
+            changes = self._changes[feed.view.task]
             # Pages of a large fleet take long to write, so a thread does it.
             match request.method, request.path:
                 case "GET", "/view":
                     after = _whole(request.query.get("after", "0"))
-                    return _response(await asyncio.to_thread(self._changes_since, after), _JSON)
+                    return _response(await asyncio.to_thread(self._changes_since, changes, feed, after), _JSON)
                 case "GET", "/copy":
-                    return _response(await asyncio.to_thread(page.saved_copy, self.feed.view, now=unix_ms()), _HTML)
+                    return _response(await asyncio.to_thread(page.saved_copy, feed.view, now=unix_ms()), _HTML)
                 case "POST", "/command":
-                    return _response(page.to_json(await self._command(request)), _JSON)
+                    return _response(page.to_json(await self._command(feed, request)), _JSON)
             raise _Rejection(HTTPStatus.NOT_FOUND, "this page does not exist")
         except _Rejection as rejection:
             return _response(json.dumps({"error": rejection.why}), _JSON, rejection.status)
 
-    def _changes_since(self, number: int) -> str:
-        return self._changes.since(number, page.content(self.feed.view, now=unix_ms()) | self._fixed)
+    def _changes_since(self, changes: Changes, feed: Feed, number: int) -> str:
+        return changes.since(number, page.content(feed.view, now=unix_ms()) | self._fixed)
 
-    async def _command(self, request: web.BaseRequest) -> Table:
+    async def _command(self, feed: Feed, request: web.BaseRequest) -> Table:
         """Send a command of the page's buttons to the coordinator, and return its answer."""
         if self.read_only:
             raise _Rejection(HTTPStatus.FORBIDDEN, "this page is read-only")
@@ -211,16 +221,16 @@ class Dashboard:
             raise _Rejection(HTTPStatus.BAD_REQUEST, "the request is not a valid command") from error
         if command not in ALLOWED:
             raise _Rejection(HTTPStatus.FORBIDDEN, f"{command} is available only on the command line")
-        if self._client.is_away:
+        if feed.client.is_away:
             # Otherwise the button would wait for the client's whole timeout.
             raise _Rejection(
                 HTTPStatus.CONFLICT, "nothing was sent, because the coordinator is offline. Try again when it is back."
             )
         try:
-            result = await self._client.request(command, arguments)
+            result = await feed.client.request(command, arguments)
         except (RejectedError, NoAnswerError) as error:
             raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
-        self.feed.refresh()
+        feed.refresh()
         return result
 
 

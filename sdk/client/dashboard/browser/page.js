@@ -26,7 +26,9 @@ const now = () => saved?.saved ?? Date.now() + clockOffset;
 
 /** Ask the program that serves the page. Throws an error with its words where it rejects, or is gone. */
 async function request(path, options = {}) {
-  const answer = await fetch(path, { ...options, headers: { "X-Token": token } }).catch(() => {
+  const address = new URL(path, location.origin);
+  address.searchParams.set("task", new URLSearchParams(location.search).get("task") ?? "");
+  const answer = await fetch(address, { ...options, headers: { "X-Token": token } }).catch(() => {
     throw new Error("`fleetfed dashboard` has stopped: start it again, and open the address that it prints");
   });
   if (!answer.ok) throw new Error((await answer.json()).error);

@@ -9,7 +9,7 @@ function drawTasks() {
       {},
       element("th", { scope: "row" }, task.name),
       [task.state, task.round, task.version, task.devices].map((value) => element("td", {}, value)),
-      element("td", {}, task.name === shown.task ? "shown here" : commandLine(`fleetfed dashboard --task ${task.name}`)),
+      element("td", {}, task.name === shown.task ? "shown here" : taskLink(task.name)),
     )
   );
   fill(
@@ -17,4 +17,10 @@ function drawTasks() {
     element("thead", {}, element("tr", {}, heads, element("td"))),
     element("tbody", {}, rows),
   );
+}
+
+/** A link to another task's page. A saved copy has no server, so it shows the command. */
+function taskLink(name) {
+  if (shown.saved) return commandLine(`fleetfed dashboard --task ${name}`);
+  return element("a", { href: `?task=${encodeURIComponent(name)}${location.hash}` }, `Show ${name}`);
 }
