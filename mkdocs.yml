@@ -97,6 +97,7 @@ nav:
           - how-to/metrics.md
           - how-to/tracking.md
           - how-to/rounds.md
+          - how-to/mqtt.md
           - how-to/participation.md
           - how-to/tasks.md
           - how-to/differential-privacy.md

@@ -17,7 +17,16 @@ from typing import Final
 from fleetfed.broker.acl import Access, AclRule
 from fleetfed.broker.inventory import Inventory
 from fleetfed.shared.mqtt.slots import slot_names
-from fleetfed.shared.wire.topics import CLOUD_SITE, CONTROL_BROADCASTS, Broadcast, Direction, MemberKind, verbs
+from fleetfed.shared.wire.topics import (
+    CLOUD_SITE,
+    CONTROL_BROADCASTS,
+    Broadcast,
+    Direction,
+    JsonTopic,
+    MemberKind,
+    Verb,
+    verbs,
+)
 
 _PER_TASK: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
 _VIEWER_BROADCASTS: Final = (*CONTROL_BROADCASTS, *_PER_TASK, *(f"+/{each}" for each in _PER_TASK), "blob/#")
@@ -35,6 +44,8 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         users[node] += [AclRule(Access.READ, f"{root}/{kind}/+/{Direction.UP}/+") for kind in read]
         users[node] += [AclRule(Access.WRITE, f"{root}/{kind}/+/{Direction.DOWN}/+") for kind in kinds]
         users[node].append(AclRule(Access.READWRITE, f"{root}/b/#"))
+        if site == CLOUD_SITE:
+            users[node] += [AclRule(Access.WRITE, f"{root}/json/+/{what}") for what in JsonTopic]
     for rules in users.values():
         rules.append(AclRule(Access.READ, "$SYS/broker/#"))
     for name, member in inventory.members.items():
@@ -42,9 +53,15 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
     limited: dict[str, Iterable[str]] = dict.fromkeys(inventory.viewers, _VIEWER_BROADCASTS)
     limited |= dict.fromkeys(inventory.key_publishers, CONTROL_BROADCASTS)
     for name in inventory.operators:
-        reads = limited.get(name, ("#",))
+        root = inventory.root(CLOUD_SITE)
+        rules = member_rules(root, MemberKind.OPERATOR, name, limited.get(name, ("#",)))
+        if name in inventory.key_publishers:
+            # The coordinator tells the status to every login that can send a JSON request.
+            rules = [rule for rule in rules if not rule.topic_filter.endswith(f"/{Verb.JSON_REQUEST}")]
+        else:
+            rules.append(AclRule(Access.READ, f"{root}/json/#"))
         for user in (name, *slot_names(name)):
-            users[user] += member_rules(inventory.root(CLOUD_SITE), MemberKind.OPERATOR, name, reads)
+            users[user] += rules
     return dict(users)
 
 

@@ -12,6 +12,7 @@ import dataclasses
 import inspect
 import json
 import re
+import runpy
 import sys
 import types
 import typing
@@ -50,6 +51,7 @@ from fleetfed.shared.wire import (
 from fleetfed.shared.wire.envelope import BODY_LIMITS
 
 DOCS = Path(__file__).parent
+ASYNCAPI = DOCS / "reference" / "asyncapi.json"
 _PART = re.compile(r"(<!-- generated: (?P<name>[\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -87,7 +89,17 @@ def topic_tables() -> str:
     broadcasts = [(f"`ff1/{{fleet}}/{{site}}/b/{what}`", "1", "yes", notes[what.name]) for what in topics.Broadcast]
     blob = ("`ff1/{fleet}/{site}/b/blob/{hash}/{index}`", "1", "yes", "One chunk of a content-addressed object.")
     micro = ("`ff1/{fleet}/_/b/micro/{hash}/{index}`", "1", "yes", "One chunk of the release for microcontrollers.")
-    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, micro])
+    notes = _enum_docs(topics, "JsonTopic")
+    plain = [
+        (
+            f"`ff1/{{fleet}}/_/json/{{task}}/{what}`",
+            "1",
+            "yes" if what is topics.JsonTopic.STATUS else "",
+            notes[what.name],
+        )
+        for what in topics.JsonTopic
+    ]
+    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, micro, *plain])
 
 
 def kind_table() -> str:
@@ -346,15 +358,20 @@ def render(text: str) -> str:
     return _PART.sub(lambda m: f"{m[1]}{PARTS[m['name']]()}\n{m[3]}", text)
 
 
+def asyncapi_text() -> str:
+    """The AsyncAPI document of the JSON topics."""
+    return json.dumps(runpy.run_path(str(DOCS / "asyncapi.py"))["document"](_attribute_docs), indent=1) + "\n"
+
+
 def main() -> int:
     """Write the parts, or with ``--check`` report which are stale."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--check", action="store_true", help="change nothing; exit 1 if a part is stale")
     check = parser.parse_args().check
     stale = []
-    for path in sorted(DOCS.rglob("*.md")):
+    for path in (*sorted(DOCS.rglob("*.md")), ASYNCAPI):
         text = path.read_text()
-        fresh = render(text)
+        fresh = asyncapi_text() if path == ASYNCAPI else render(text)
         if fresh != text:
             stale.append(path.name)
             if not check:

@@ -44,7 +44,7 @@ def main(directory: str, host: str, port: int) -> int:
     client.on_message = lambda _client, _data, message: answers.put(message.payload)
     client.connect(host, port)
     client.loop_start()
-    client.subscribe(topics.all_down(MemberKind.OPERATOR, me), qos=1)
+    client.subscribe(topics.down(MemberKind.OPERATOR, me, Verb.RESPONSE), qos=1)
     subscribed.get(timeout=10)
 
     # A command is a signed message with an expiry. To try again, send the same bytes: they are carried out once.

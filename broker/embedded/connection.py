@@ -17,6 +17,7 @@ from fleetfed.broker.embedded.packets import (
     PacketError,
     encode,
     encode_properties,
+    forwarded_properties,
     parse_connect,
 )
 from fleetfed.broker.embedded.router import Router
@@ -120,8 +121,8 @@ class Connection:
         if qos > 1:
             raise PacketError(f"QoS {qos} is not supported", ReasonCode.QOS_NOT_SUPPORTED)
         topic, packet_id = fields.topic(), fields.take(2 if qos else 0)
-        fields.properties()
-        allowed = self._router.publish(session.client, Message(topic, fields.rest, qos, retain))
+        properties = forwarded_properties(fields.properties())
+        allowed = self._router.publish(session.client, Message(topic, fields.rest, qos, retain, properties))
         if qos:
             # MQTT 3.1.1 cannot report a rejection.
             reason = bytes([ReasonCode.NOT_AUTHORIZED]) if fields.version5 and not allowed else b""

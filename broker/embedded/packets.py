@@ -8,6 +8,7 @@ from typing import Final
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from fleetfed.shared.mqtt.properties import request_properties
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
 # The flags of CONNECT (MQTT 5 §3.1.2.3).
@@ -31,12 +32,13 @@ class PacketError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A published message, with a QoS of 0 or 1."""
+    """A published message, with a QoS of 0 or 1. ``properties`` is the result of `forwarded_properties`."""
 
     topic: str
     payload: bytes
     qos: int
     retain: bool
+    properties: bytes = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,6 +153,11 @@ def _connect_properties(data: bytes) -> Properties:
     return properties
 
 
+def forwarded_properties(data: bytes) -> bytes:
+    """Return the response topic and the correlation data among the properties of a PUBLISH packet, encoded."""
+    return b"".join(bytes([name]) + len(value).to_bytes(2) + value for name, value in request_properties(data).items())
+
+
 def encode(kind: int, body: bytes = b"", flags: int = 0) -> bytes:
     """Return a packet of one of paho's `PacketTypes`."""
     return bytes([kind << 4 | flags]) + _with_length(body)
@@ -165,7 +172,9 @@ def encode_connack(*, session_present: bool, max_packet: int, version5: bool) ->
 def encode_publish(message: Message, packet_id: bytes, *, duplicate: bool, version5: bool) -> bytes:
     """Return a PUBLISH packet. ``packet_id`` has two bytes for QoS 1, and none for QoS 0."""
     topic = message.topic.encode()
-    body = len(topic).to_bytes(2) + topic + packet_id + encode_properties(version5) + message.payload
+    body = (
+        len(topic).to_bytes(2) + topic + packet_id + encode_properties(version5, message.properties) + message.payload
+    )
     return encode(PacketTypes.PUBLISH, body, duplicate << 3 | message.qos << 1 | message.retain)
 
 

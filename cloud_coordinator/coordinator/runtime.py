@@ -13,12 +13,14 @@ import logging
 import os
 import secrets
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
+from fleetfed.cloud_coordinator.coordinator.control.json_feed import JsonFeed
+from fleetfed.cloud_coordinator.coordinator.control.json_requests import JsonRequests
 from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
@@ -50,7 +52,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
-from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
+from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, Direction, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
 
@@ -60,6 +62,8 @@ _LOOK: Final = 30.0
 """Longest time in seconds between two checks of the machine's clock."""
 _SHUTDOWN: Final = 5.0
 """Seconds that a clean stop waits for the broker to confirm the last packets."""
+_JSON_PACE: Final = 5_000
+"""Most devices per second that the JSON status looks through. It is built at most once a second."""
 
 
 class PacketSender:
@@ -111,7 +115,10 @@ class PacketSender:
     async def _publish(self, packet: Outgoing) -> None:
         assert isinstance(packet.payload, bytes)
         try:
-            await self._session.publish(packet.topic, packet.payload)
+            if packet.verbatim:
+                await self._session.publish_verbatim(packet.topic, packet.payload, correlation=packet.correlation)
+            else:
+                await self._session.publish(packet.topic, packet.payload)
         except SessionLostError:
             _log.debug("packet dropped, no connection to the broker: %s", packet.topic)
         except PublishRejectedError as error:
@@ -125,6 +132,7 @@ class SharedByTasks:
     state: SharedState
     connection: SharedConnection
     restart: Callable[[], None]
+    json_requests: JsonRequests
 
 
 class Runtime(Service):
@@ -159,6 +167,7 @@ class Runtime(Service):
         self._topics = SiteTopics(self.certificate.fleet, CLOUD_SITE)
         self._session_number = secrets.randbits(63)
         self._changed = asyncio.Event()
+        self._json_due = asyncio.Event()
         self._has_connected = asyncio.Event()
         # The coordinator's clock is the fleet's time, so no other clock corrects it.
         self._clock = FleetClock(self.certificate, own=unix_ms, steady=steady_ms)
@@ -174,6 +183,7 @@ class Runtime(Service):
                 SharedState(config, identity=identity, store=self._store, clock=self._clock, send=self._send),
                 SharedConnection(),
                 self.restart,
+                JsonRequests(),
             )
             self.coordinator = Coordinator(
                 config,
@@ -190,6 +200,7 @@ class Runtime(Service):
             self.catch_up = self.coordinator.make_catch_up()
             control = command_handler(self.coordinator, shared.restart)
             self._receiver = self.coordinator.make_receiver(control.request)
+            self._json_feed = JsonFeed(control.context, control.dispatcher.status, control.dispatcher.releases)
             self._session: TaskSession = TaskSession(
                 config.connection(self.id),
                 task=task,
@@ -209,6 +220,8 @@ class Runtime(Service):
             self._store.close()
             raise
         self._sender = PacketSender(self._session)
+        shared.json_requests.add_task(control, self._in_turn)
+        self._session.route(f"/{Direction.UP}/{Verb.JSON_REQUEST}", shared.json_requests.message)
 
     def make_task(self, name: str) -> Self:
         """Return the runtime of a named task."""
@@ -225,6 +238,7 @@ class Runtime(Service):
             self._session.run(),
             self._sender.run(),
             self._run_timers(),
+            self._run_json_feed(),
             self._watch_clocks(),
             watch_log(self._check_audit_log),
             watch_lock(self._store),
@@ -235,6 +249,12 @@ class Runtime(Service):
         """Finish a step in progress, so that a restart need not repeat it, and notify the fleet."""
         self._receiver.stop()
         await self.coordinator.background.idle()
+        # A database that has failed must not prevent the goodbye.
+        with contextlib.suppress(StorageError):
+            task, shared = self.coordinator.context.task, self._shared.state
+            if task and task not in task_names(shared.store, shared.config.tasks):
+                self._json_feed.clear()
+            self._publish_json()
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
             async with asyncio.timeout(_SHUTDOWN):
                 await self._sender.drain()
@@ -251,6 +271,7 @@ class Runtime(Service):
     async def _connected(self, session_present: bool) -> None:
         self._publish_presence()
         self._has_connected.set()
+        self._json_due.set()
         self.set_connected(True)
 
     def _publish_presence(self) -> None:
@@ -270,6 +291,22 @@ class Runtime(Service):
         else:
             await self._receiver.message(topic, payload, live=not retained)
 
+    async def _in_turn(self, handle: Callable[[], Awaitable[None]]) -> None:
+        if not self.asleep:
+            await self._session.deliver(handle)
+
+    async def _run_json_feed(self) -> None:
+        while True:
+            await self._json_due.wait()
+            self._json_due.clear()
+            self._publish_json()
+            await asyncio.sleep(max(1, self.coordinator.machine.fleet.devices / _JSON_PACE))
+
+    def _publish_json(self) -> None:
+        # Otherwise `_send` would drop the packets.
+        if self._session.connected and self.catch_up.has_read:
+            self._json_feed.publish()
+
     async def _run_timers(self) -> None:
         written = (-1, 0, "", 0)
         while True:
@@ -287,6 +324,7 @@ class Runtime(Service):
                 # Members compare their clocks with the coordinator's when they receive its presence.
                 self._publish_presence()
             self.coordinator.timer()
+            self._json_due.set()
             version = self.coordinator.versions.latest_number
             progress = (
                 self.coordinator.archive.finished,

@@ -42,7 +42,7 @@ def deliver_list(operator: Path | None, signed: bytes, *, again: str) -> tuple[b
     if operator is None:
         return (
             False,
-            f"The list was not sent, because the fleet's operator.toml was not found. To send it, run: {again}",
+            f"The list was not sent, because no matching operator.toml was found. To send it, run: {again}",
         )
     path = operator
 

@@ -21,6 +21,7 @@ from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.trust.expiry import MAX_EXPIRIES, Expiry
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
+from fleetfed.shared.wire.fields import Id
 from fleetfed.shared.wire.messages import Command, DataQuery
 from fleetfed.shared.wire.metric import Metric
 
@@ -96,6 +97,23 @@ class StartRounds(Change[replies.RunSummary]):
 
     command = Command.ROUND_START
     settings: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class AllowJson(Change[replies.Empty]):
+    """Let the broker login of an operator start, pause and resume rounds with JSON requests."""
+
+    command = Command.JSON_ALLOW
+    id: Id
+    certificate: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class DenyJson(Change[replies.Empty]):
+    """Undo `AllowJson`."""
+
+    command = Command.JSON_DENY
+    id: Id
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,12 +10,17 @@ from fleetfed.shared.errors import LocalProtocolError
 
 
 class Message(NamedTuple):
-    """A received message; ``packet_id`` is 0 at QoS 0."""
+    """A received message; ``packet_id`` is 0 at QoS 0.
+
+    Only an MQTT 5 request has ``response_topic``, which includes any ``topic_prefix``, and ``correlation``.
+    """
 
     topic: str
     payload: bytes
     retain: bool
     packet_id: int
+    response_topic: str = ""
+    correlation: bytes = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

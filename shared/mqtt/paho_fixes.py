@@ -21,6 +21,7 @@ from paho.mqtt.properties import Properties, VariableByteIntegers
 from paho.mqtt.reasoncodes import ReasonCode
 
 from fleetfed.shared.mqtt.errors import QUOTA_CODES
+from fleetfed.shared.mqtt.properties import CORRELATION_DATA, RESPONSE_TOPIC, request_properties
 
 _HANDSHAKE: Final = 3
 """The TLS handshake gets so many times the socket's timeout: it carries 5 kB in two round trips."""
@@ -35,9 +36,9 @@ _unpack: Final[Callable[[Properties, bytes], tuple[Properties, int]]] = Properti
 
 
 def read(client: Client) -> None:
-    """Call ``client.loop_read``, without parsing the properties of received messages.
+    """Call ``client.loop_read``, parsing only the response topic and the correlation data of received messages.
 
-    The fleet uses no such property, but any member can attach some, and brokers forward them. One message with
+    The fleet uses no other property, but any member can attach some, and brokers forward them. One message with
     U+FEFF in a property would end every connection of its receiver, and one with 50,000 properties would block it for
     seconds. Other paho clients in this process are not affected.
     """
@@ -60,6 +61,9 @@ def _unpack_or_skip(self: Properties, buffer: bytes) -> tuple[Properties, int]:
     if not _skip_properties.get() or (self.packetType != PacketTypes.PUBLISH and buffer[:1] != b"\0"):
         return _unpack(self, buffer)
     size, prefix = VariableByteIntegers.decode(buffer[:4])  # type: ignore[no-untyped-call]
+    if size and (found := request_properties(buffer[prefix : prefix + size])):
+        topic = found.get(RESPONSE_TOPIC, b"").decode(errors="replace")
+        vars(self).update(ResponseTopic=topic, CorrelationData=found.get(CORRELATION_DATA, b""))
     return self, prefix + size
 
 

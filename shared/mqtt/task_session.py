@@ -45,6 +45,7 @@ class TaskSession:
 
     Attributes:
         filters: the task's subscriptions, as the broker knows them.
+        route, publish_verbatim: `Session.route` and `Session.publish`, for clients that know no translation.
         left: whether the task has said goodbye. It gets no more events if others share the connection.
 
     Raises:
@@ -77,6 +78,7 @@ class TaskSession:
         self.meter, self.trouble, self.quota = session.meter, session.trouble, session.quota
         self.certificates, self.statistics = session.certificates, session.statistics
         self.wait_connected = session.wait_connected
+        self.route, self.publish_verbatim = session.route, session.publish
 
     @property
     def config(self) -> ConnectionConfig:

@@ -884,6 +884,8 @@ class Command(StrEnum):
     KEYS_REVOKE = "keys.revoke"
     KEYS_PUBLISH = "keys.publish"
     AUDIT_LIST = "audit.list"
+    JSON_ALLOW = "json.allow"
+    JSON_DENY = "json.deny"
     TASK_LIST = "task.list"
     TASK_ADD = "task.add"
     TASK_REMOVE = "task.remove"

@@ -74,7 +74,7 @@ class Certificate:
 def test_aws_policy_grants_the_same_permissions_as_the_acl(name: str) -> None:
     inventory = fleet()
     certificate, acl = Certificate(name, inventory, render_policies(inventory, ARN)), parse_acl(render_acl(inventory))
-    topics = {"b/plan": True, "b/blob/00/0": True} | {
+    topics = {"b/plan": True, "b/blob/00/0": True, "json/default/status": True, "json/default/event": False} | {
         f"{kind}/{member}/{rule.direction}/{verb}": rule.retain
         for verb, rule in VERBS.items()
         for kind in MemberKind

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from fleetfed.broker.acl import Access
@@ -39,3 +41,13 @@ def test_each_topic_has_only_the_writers_and_readers_that_need_it(
     topic: str, writers: set[str], readers: set[str]
 ) -> None:
     assert (who_may(Access.WRITE, topic), who_may(Access.READ, topic)) == (writers, readers)
+
+
+def test_only_operators_and_viewers_read_or_request_json() -> None:
+    fleet = replace(FLEET, operators=("o-alice", "bob", "keys"), viewers=("bob",), key_publishers=("keys",))
+    bob = {"bob", *slot_names("bob")}
+    for topic in ("ff1/demo/_/json/default/status", "ff1/demo/_/json/camera/event"):
+        assert (who_may(Access.WRITE, topic, fleet), who_may(Access.READ, topic, fleet)) == ({"c-main"}, ALICE | bob)
+    assert who_may(Access.WRITE, "ff1/demo/_/o/bob/up/json", fleet) == bob
+    assert who_may(Access.READ, "ff1/demo/_/o/bob/dn/reply-1", fleet) == bob
+    assert not who_may(Access.WRITE, "ff1/demo/_/o/keys/up/json", fleet)

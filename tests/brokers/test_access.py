@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import queue
 import socket
 import ssl
@@ -237,3 +238,18 @@ def listens_as(fleet: LocalFleet, name: str, topic: str, **changes: Any) -> bool
             return sly.listen(topic)
     except ConnectionRefusedError:
         return False
+
+
+async def test_an_operator_uses_json_and_a_gateway_cannot_read_it(fleet: LocalFleet) -> None:
+    status, own = "ff1/demo/_/json/default/status", "ff1/demo/_/o/operator"
+    with connected(fleet, "operator") as operator:
+        assert operator.listen(status)
+        assert operator.listen(f"{own}/dn/reply")
+        assert operator.listen("ff1/demo/_/json/+/event")
+        await fleet.start_again(COORDINATOR)
+        assert operator.hear()[0] == status
+        operator.say(f"{own}/up/json", b'{"command": "round.status"}')
+        answer = next(payload for topic, payload in iter(operator.hear, None) if topic.startswith(own))
+        assert json.loads(answer)["result"]["state"] == "idle"
+    with connected(fleet, "g-north") as gateway:
+        assert not gateway.listen(status)

@@ -41,7 +41,18 @@ def test_command_tree_matches_the_expected_commands() -> None:
         "broker",
     }
     wanted = {
-        "round": {"start", "evaluate", "pause", "list", "resume", "abort", "status", "watch"},
+        "round": {
+            "allow-json",
+            "deny-json",
+            "start",
+            "evaluate",
+            "pause",
+            "list",
+            "resume",
+            "abort",
+            "status",
+            "watch",
+        },
         "model": {"build", "check", "import", "publish", "list", "show", "metrics", "rollback", "export"},
         "fleet": {"list", "show", "devices", "quarantine", "unquarantine", "withdraw"},
         "privacy": {"plan", "explain"},

@@ -53,7 +53,7 @@ CIRCUMSTANCES = re.compile(
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
-            "no trust metadata is staged|no revocation list",
+            "no trust metadata is staged|no revocation list|node-red has no permission",
             "d-07|not a known member or serial",
             "examples have shape|not through enrollment|exists already|already exists|holds an identity already",
             r"already (contains authority\.key|has an identity)",

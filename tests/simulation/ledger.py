@@ -72,6 +72,8 @@ class Ledger:
     def heard(self, port: int, message: Message) -> None:
         """A broker took a message of a member."""
         self.history.append((port, message))
+        if "/_/json/" in message.topic:
+            return
         topic = parse(message.topic)
         if isinstance(topic, BroadcastTopic):
             if topic.what in (Broadcast.RESULTS, Broadcast.COSIGN) and message.payload:

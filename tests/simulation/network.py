@@ -342,6 +342,9 @@ class SimulatedSession:
 
     statistics = wait_connected = None
 
+    def route(self, ending: str, handler: object) -> None:
+        """Nobody sends JSON requests here."""
+
     def add_subscriptions(self, filters: list[str]) -> None:
         self._filters |= dict.fromkeys(filters)
 
@@ -363,7 +366,9 @@ class SimulatedSession:
                 # Cancelled by a program that stops. Who is killed was cut off before.
                 self.network.broker(self.config.port).close(self.link, clean=self._said_goodbye)
 
-    async def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> None:
+    async def publish(
+        self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False, correlation: bytes = b""
+    ) -> None:
         await self._ask(Request(topic=topic, payload=bytes(payload), retain=retain))
 
     async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:

@@ -486,6 +486,8 @@ class World:
 
 
 def _is_signed(topic: str) -> bool:
+    if "/_/json/" in topic:
+        return False
     match parse(topic):
         case MemberTopic(verb=verb):
             return verb in _SIGNED

@@ -9,6 +9,7 @@ from typing import Any
 from fleetfed.cloud_coordinator.coordinator.control.audit import audit_part
 from fleetfed.cloud_coordinator.coordinator.control.costs import CostCommands
 from fleetfed.cloud_coordinator.coordinator.control.fleet import FleetCommands
+from fleetfed.cloud_coordinator.coordinator.control.json_logins import JsonLogins
 from fleetfed.cloud_coordinator.coordinator.control.keys import KeyCommands
 from fleetfed.cloud_coordinator.coordinator.control.models import ModelCommands
 from fleetfed.cloud_coordinator.coordinator.control.quarantine import QuarantineCommands
@@ -34,6 +35,7 @@ class Dispatcher:
     quarantine: QuarantineCommands
     keys: KeyCommands
     tasks: TaskCommands
+    logins: JsonLogins
     audit: AuditLog
 
     async def answer(self, command: commands.Operation[Any], operator: str) -> Reply:
@@ -106,6 +108,10 @@ class Dispatcher:
                 return self.quarantine.remove(command)
             case commands.WithdrawDevice():
                 return self.quarantine.withdraw(command, operator)
+            case commands.AllowJson():
+                return self.logins.allow(command)
+            case commands.DenyJson():
+                return self.logins.deny(command)
             case commands.AddTask():
                 return await self.tasks.add(command, operator)
             case commands.RemoveTask():

@@ -9,6 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.control.costs import CostCommands
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
 from fleetfed.cloud_coordinator.coordinator.control.fleet import FleetCommands
 from fleetfed.cloud_coordinator.coordinator.control.handler import CommandHandler
+from fleetfed.cloud_coordinator.coordinator.control.json_logins import JsonLogins
 from fleetfed.cloud_coordinator.coordinator.control.keys import KeyCommands
 from fleetfed.cloud_coordinator.coordinator.control.models import ModelCommands
 from fleetfed.cloud_coordinator.coordinator.control.quarantine import QuarantineCommands
@@ -85,6 +86,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
     return Dispatcher(
         status=status,
         audit=shared.audit,
+        logins=JsonLogins(coordinator.context),
         rounds=RoundCommands(
             defaults=config.rounds,
             machine=machine,

@@ -1,8 +1,7 @@
-"""Answer operators' signed requests on ``o/{operator}/up/req`` with responses on ``o/{operator}/dn/res``.
+"""Execute operators' requests, signed or JSON, and answer them.
 
 A command that changes something is executed once per message id. Its response is stored in the same transaction as its
-effect, and a repeated request gets the stored response. A rejection is stored too. Such a request must expire within a
-day, so that its stored response can be deleted.
+effect, and a repeated request gets the stored response. A rejection is stored too.
 
 These commands are in the audit log, executed or rejected, before their sender gets the response. An upload changes
 nothing until it is published, so its parts are neither stored with their responses nor logged.
@@ -12,9 +11,10 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.control.call import Call, SignedCall, sign_response
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
 from fleetfed.cloud_coordinator.coordinator.engine.redaction import without_counts
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
@@ -23,23 +23,21 @@ from fleetfed.shared.audit.log import AuditEntry
 from fleetfed.shared.control.access import NOT_ALLOWED, check_access, controls_fleet
 from fleetfed.shared.control.commands import OPERATIONS, Change, GetStatus, Operation, Query
 from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
-from fleetfed.shared.control.tables import Reply, to_table
+from fleetfed.shared.control.tables import Reply
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.profiles import QUOTAS
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, parse_header
-from fleetfed.shared.wire.messages import Command, Request, Response
+from fleetfed.shared.wire.messages import Command, Request
 from fleetfed.shared.wire.topics import MemberKind, Verb
 
 _log = logging.getLogger(__name__)
 
-_MAX_LIFETIME: Final = 24 * 3600 * 1000
-
 
 @dataclass(kw_only=True)
 class CommandHandler:
-    """Verifies requests, checks the sender's role, protects against replays, and signs the responses.
+    """Verifies requests, checks the sender's role, protects against replays, and sends the responses.
 
     Attributes:
         dispatcher: Executes the commands.
@@ -51,39 +49,50 @@ class CommandHandler:
     shared: SharedState
 
     async def request(self, operator: str, message: bytes) -> None:
-        """Handle a request that arrived on ``operator``'s topic, and send the response.
+        """Handle a signed request that arrived on ``operator``'s topic, and send the response.
 
         Raises:
             RemoteProtocolError: The request cannot be verified.
         """
         request, header, sender = self._open(operator, message)
-        stored = self.context.store.response(header.fields.message_id)
-        if stored is not None:
-            self._send(operator, stored)
+        key, expires = header.fields.message_id, header.fields.expires_at
+        await self.execute(
+            SignedCall(
+                context=self.context, operator=operator, request=request, key=key, keep_until=expires, sender=sender
+            )
+        )
+
+    async def execute(self, call: Call) -> None:
+        """Execute or reject a request, unless it was answered before, and send the response."""
+        request = call.request
+        if (stored := self.context.store.response(call.key)) is not None:
+            call.send(stored, repeated=True)
             return
         # An unknown command may be one that changes something in a later version, so it gets the same protection.
         kind = OPERATIONS.get(request.command, Change)
         try:
-            if issubclass(kind, Change):
-                self._check_expiry(header)
+            sender = call.admit(changes=issubclass(kind, Change))
             command = _decode(request)
-            check_access(sender, command, self.fleet.site_of, self.dispatcher.quarantine.is_withdrawn)
-            if isinstance(command, Change):
-                await self._change(operator, request, header, command)
+            if sender is None:
+                assert isinstance(command, GetStatus)
             else:
-                reply = await self.dispatcher.answer(command, operator)
-                self._send(operator, self._success(header, reply if controls_fleet(sender) else without_counts(reply)))
+                check_access(sender, command, self.fleet.site_of, self.dispatcher.quarantine.is_withdrawn)
+            if isinstance(command, Change):
+                await self._change(call, command)
+            else:
+                reply = await self.dispatcher.answer(command, call.operator)
+                call.send(self._success(call, reply if sender and controls_fleet(sender) else without_counts(reply)))
         except (CommandError, ConfigError) as error:
             rejection = error if isinstance(error, CommandError) else CommandError("invalid", str(error))
-            response = self._failure(header, rejection.label, rejection.detail)
+            response = call.encode(rejection)
             # A copy of a rejected request must not succeed later. After `storage`, a write could fail too.
             if issubclass(kind, Change) and rejection.label not in ("no_expiry", "storage"):
                 with self.context.outbox.transaction():
-                    self._store(operator, header, response)
+                    self._store(call, response)
             # A key publisher asks for the status before each revocation, see `ControlClient.revocations`.
             if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED and kind is not GetStatus):
-                self._log(operator, request, rejected=rejection.label)
-            self._send(operator, response)
+                self._log(call, request, rejected=rejection.label)
+            call.send(response)
 
     def _open(self, operator: str, message: bytes) -> tuple[Request, SignedHeader, Certificate]:
         if len(message) > limits.MAX_SMALL_MESSAGE:
@@ -97,58 +106,46 @@ class CommandHandler:
                 # Only its age is wrong: the operator's clock is behind, or the message was delivered too late.
                 header = parse_header(message)
                 stored = self.context.store.response(header.fields.message_id)
-                self._send(operator, stored or self._failure(header, CLOCK, error.detail))
+                response = stored or sign_response(
+                    self.context, header.fields.message_id, CommandError(CLOCK, error.detail)
+                )
+                self.context.outbox.send_to(MemberKind.OPERATOR, operator, Verb.RESPONSE, response)
             raise
 
-    def _check_expiry(self, header: SignedHeader) -> None:
-        if not header.fields.expires_at or header.fields.expires_at - self.context.clock() > _MAX_LIFETIME:
-            raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
-
-    async def _change(self, operator: str, request: Request, header: SignedHeader, command: Change[Any]) -> None:
-        apply = await self.dispatcher.prepare(command, operator)
+    async def _change(self, call: Call, command: Change[Any]) -> None:
+        request, apply = call.request, await self.dispatcher.prepare(command, call.operator)
         revoked_before = self.context.verifier.revocations.serials
         with self.context.outbox.transaction():
-            response = self._success(header, apply())
-            self._store(operator, header, response)
+            response = self._success(call, apply())
+            self._store(call, response)
             revoked = self.context.verifier.revocations.serials
             if revoked is not revoked_before:
                 # A reader of the log needs the added serial numbers, not the signed list.
                 request = replace(request, arguments={"revoked": sorted({*revoked} - {*revoked_before})})
-            self._log(operator, request)
+            self._log(call, request)
         self.shared.refresh_tasks()
-        _log.info("%s: %s", operator, request.command)
-        self._send(operator, response)
+        _log.info("%s: %s", call.operator, request.command)
+        call.send(response)
 
-    def _store(self, operator: str, header: SignedHeader, response: bytes) -> None:
-        """Keep the response for copies of the request, until the request expires."""
-        fields, now = header.fields, self.context.clock()
+    def _store(self, call: Call, response: bytes) -> None:
+        """Keep the response for copies of the request."""
         self.context.store.answer(
-            fields.message_id, operator=operator, expires=fields.expires_at, response=response, now=now
+            call.key, operator=call.operator, expires=call.keep_until, response=response, now=self.context.clock()
         )
 
-    def _log(self, operator: str, request: Request, *, rejected: str = "") -> None:
-        about = request.arguments | {"task": self.context.task} if self.context.task else request.arguments
+    def _log(self, call: Call, request: Request, *, rejected: str = "") -> None:
+        about = request.arguments | call.about | ({"task": self.context.task} if self.context.task else {})
         if request.command == Command.DATA_QUERY and isinstance(query := about.get("query"), dict):
             # Viewers read the log, and the range of a histogram reveals the feature's mean and variance.
             about = about | {"query": {name: value for name, value in query.items() if name not in ("low", "high")}}
-        self.shared.write_audit(AuditEntry(who=operator, what=request.command, about=about, rejected=rejected))
+        self.shared.write_audit(AuditEntry(who=call.operator, what=request.command, about=about, rejected=rejected))
 
-    def _success(self, header: SignedHeader, reply: Reply) -> bytes:
-        signed = self._sign(Response(request=header.fields.message_id, result=to_table(reply)))
-        profile = self.context.config.broker.profile
-        if len(signed) > (largest := QUOTAS[profile].message):
-            detail = f"the response has {len(signed)} bytes, but profile {profile} allows {largest}"
-            return self._failure(header, RejectReason.TOO_LARGE.value, f"{detail}. Request fewer rows.")
-        return signed
-
-    def _failure(self, header: SignedHeader, label: str, detail: str) -> bytes:
-        return self._sign(Response(request=header.fields.message_id, error=label, detail=detail[:2000]))
-
-    def _sign(self, response: Response) -> bytes:
-        return self.context.signer.sign(MessageKind.RESPONSE, response, now=self.context.clock()).encode()
-
-    def _send(self, operator: str, response: bytes) -> None:
-        self.context.outbox.send_to(MemberKind.OPERATOR, operator, Verb.RESPONSE, response)
+    def _success(self, call: Call, reply: Reply) -> bytes:
+        response, profile = call.encode(reply), self.context.config.broker.profile
+        if len(response) > (largest := QUOTAS[profile].message):
+            detail = f"the response has {len(response)} bytes, but profile {profile} allows {largest}"
+            return call.encode(CommandError(RejectReason.TOO_LARGE.value, f"{detail}. Request fewer rows."))
+        return response
 
 
 def _decode(request: Request) -> Operation[Any]:

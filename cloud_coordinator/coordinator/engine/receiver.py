@@ -118,7 +118,7 @@ class CoordinatorReceiver:
         """The topic filters that the coordinator subscribes to."""
         topics = self.context.outbox.topics
         return [
-            topics.all_up(MemberKind.OPERATOR, Verb.REQUEST),
+            topics.everything_up(MemberKind.OPERATOR),
             topics.everything_up(MemberKind.GATEWAY),
         ]
 

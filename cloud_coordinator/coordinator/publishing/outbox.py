@@ -21,12 +21,16 @@ class Outgoing:
         payload: The bytes; for a retained packet also a function that reads them when they are sent.
         retain: Whether the broker keeps it (`fleetfed.shared.mqtt.retained`).
         done: Called when the broker has confirmed a retained packet.
+        verbatim: Whether it is for plain MQTT clients, so that no task's name may precede the payload.
+        correlation: The MQTT 5 correlation data of a verbatim packet.
     """
 
     topic: str
     payload: bytes | Callable[[], bytes]
     retain: bool = False
     done: Callable[[], None] | None = None
+    verbatim: bool = False
+    correlation: bytes = b""
 
 
 @dataclass(kw_only=True, eq=False)

@@ -28,6 +28,7 @@ PACKAGES: Final = {
     "microsocks": "microsocks",
     "mosquitto": "mosquitto",
     "mosquitto.h": "libmosquitto-dev",
+    "mosquitto_rr": "mosquitto-clients",
     "nats-server": "nats-server",
     "prometheus": "prometheus",
     "promtool": "prometheus",

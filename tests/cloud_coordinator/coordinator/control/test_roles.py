@@ -52,6 +52,8 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "keys.revoke": (KEYS, {"revocations": b"x"}),
     "keys.publish": (KEYS, {"bundle": b"x"}),
     "audit.list": (READERS, {}),
+    "json.allow": (FLEET, {"id": "op", "certificate": b"x"}),
+    "json.deny": (FLEET, {"id": "op"}),
     "task.list": (READERS, {}),
     "task.add": (FLEET, {"name": "camera"}),
     "task.remove": (FLEET, {"name": "camera"}),

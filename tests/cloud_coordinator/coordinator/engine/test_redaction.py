@@ -13,6 +13,8 @@ from fleetfed.shared.control.commands import OPERATIONS, Query
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Request
+from tests.cloud_coordinator.coordinator.control.test_json_feed import feed_of, published
+from tests.cloud_coordinator.coordinator.control.test_json_requests import send
 from tests.cloud_coordinator.coordinator.control.test_roles import ALLOWED, ROLES
 from tests.cloud_coordinator.coordinator.purposes.test_evaluate import INPUTS
 from tests.cloud_coordinator.coordinator.releasing import started
@@ -37,6 +39,7 @@ async def read_everything(world: World, role: str) -> str:
 async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: str, monitor: str) -> None:
     world, north = await started(tmp_path, every=1)
     world.coordinator.context.verifier.policy = UNRESTRICTED
+    feed = feed_of(world)
     matrix = (np.diag([4, 0, 1, 1, 1]) + np.roll(np.diag([10, 7, 6, 6, 6]), 1, axis=1)).ravel().tolist()
     comparison = Comparison(examples=10, newer=0.9, older=0.6, better=1, worse=0)
     north.answers = {"counts": (42, 0, *matrix), "comparison": comparison, "profile": (*[0.2] * 5, *INPUTS)}
@@ -60,6 +63,12 @@ async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: 
     assert ("'newer':" in text) == (monitor == "accuracy")
     assert {each for each in COUNTS if each in text} == (COUNTS if role == "operator" else set())
     assert not {each for each in COUNTS if each in str(world.coordinator.status.current())}
+    feed.publish()
+    feed.publish()
+    events = published(world, "event")
+    assert sum("have drifted" in each.get("warning", "") for each in events) == 1
+    unsigned = str([events, published(world, "status"), await send(world, {"command": "round.status"})])
+    assert not {each for each in COUNTS if each in unsigned}
     await world.close()
 
 

@@ -1,0 +1,80 @@
+"""Publish a task's status and events as JSON. Both derive from the replies that a viewer gets."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseCommands
+from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
+from fleetfed.cloud_coordinator.coordinator.engine.redaction import without_counts
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
+from fleetfed.shared.control.json_messages import EventKind, JsonEvent, encode
+from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus
+from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.topics import JsonTopic
+
+
+class JsonFeed:
+    """Publishes what has changed. Rounds and releases from before its creation cause no events."""
+
+    def __init__(self, context: Context, status: StatusReporter, releases: ReleaseCommands) -> None:
+        self._context, self._status, self._releases = context, status, releases
+        self._task = context.task or DEFAULT
+        self._retained = b""
+        self._round = max((each.number for each in status.archive.history), default=0)
+        self._warnings: tuple[str, ...] = ()
+        self._release_log = releases.registry.releases
+        self._release_states = set(map(_state, releases.rows().releases))
+        self._cleared = False
+
+    def publish(self) -> None:
+        """Retain the status if it has changed, and publish the events since the last call."""
+        # After a failed transaction, the state in memory is not the durable one.
+        if self._cleared or self._context.outbox.broken:
+            return
+        status = without_counts(self._status.full())
+        # Every change sends the whole message again, so it has only the last round.
+        if (payload := encode(replace(status, history=status.history[-1:]))) != self._retained:
+            self._retained = payload
+            self._send(JsonTopic.STATUS, payload)
+        event = partial(JsonEvent, task=self._task, time=self._context.clock())
+        for each in (
+            *(event(event=EventKind.ROUND, round=row) for row in self._new_rounds(status)),
+            *(event(event=EventKind.RELEASE, release=row) for row in self._new_releases()),
+            *(event(event=EventKind.WARNING, warning=text) for text in self._new_warnings(status)),
+        ):
+            self._send(JsonTopic.EVENT, encode(each))
+
+    def clear(self) -> None:
+        """Delete the retained status of a removed task, and publish nothing more."""
+        self._cleared = True
+        self._send(JsonTopic.STATUS, b"")
+
+    def _new_rounds(self, status: RoundStatus) -> list[RoundRow]:
+        rows = [row for row in status.history if row.round > self._round]
+        self._round = rows[-1].round if rows else self._round
+        return rows
+
+    def _new_releases(self) -> list[ReleaseRow]:
+        # Listing the releases visits every device.
+        if (log := self._releases.registry.releases) is self._release_log:
+            return []
+        rows, before = without_counts(self._releases.rows()).releases, self._release_states
+        self._release_log, self._release_states = log, set(map(_state, rows))
+        return [row for row in reversed(rows) if _state(row) not in before]
+
+    def _new_warnings(self, status: RoundStatus) -> list[str]:
+        before, self._warnings = self._warnings, (*status.warnings, *status.trust.warnings, *status.policy_gaps)
+        return [each for each in self._warnings if each not in before]
+
+    def _send(self, what: JsonTopic, payload: bytes) -> None:
+        topic = self._context.outbox.topics.json(self._task, what)
+        self._context.outbox.send(
+            Outgoing(topic=topic, payload=payload, retain=what is JsonTopic.STATUS, verbatim=True)
+        )
+
+
+def _state(row: ReleaseRow) -> tuple[object, ...]:
+    return row.version, row.state, row.decided, row.fraction

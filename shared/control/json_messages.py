@@ -1,0 +1,156 @@
+"""The JSON messages with which any MQTT client follows and controls rounds (docs/how-to/mqtt.md). No I/O."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from dataclasses import dataclass, fields
+from enum import StrEnum
+from typing import Annotated, Any, Final
+
+from fleetfed.shared import schema
+from fleetfed.shared.control.errors import CommandError
+from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus, RunSummary
+from fleetfed.shared.control.tables import Reply, Table, to_table
+from fleetfed.shared.schema import Length, SchemaError
+from fleetfed.shared.wire.fields import Millis, Name
+from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.tasks import DEFAULT
+
+MAX_REQUEST: Final = 1024
+"""Bytes of a request, and of its correlation data."""
+_ID: Final = re.compile(r"[ -~]{0,64}")
+
+
+class JsonCommand(StrEnum):
+    """The commands that need no signature. They take no arguments."""
+
+    STATUS = Command.ROUND_STATUS.value
+    START = Command.ROUND_START.value
+    PAUSE = Command.ROUND_PAUSE.value
+    RESUME = Command.ROUND_RESUME.value
+
+
+@dataclass(frozen=True, kw_only=True)
+class JsonRequest:
+    """A request to the coordinator.
+
+    Attributes:
+        id: Printable ASCII, which the answer repeats. A change needs one, and is executed once per id.
+        task: The task that the command is for.
+        expires: The time after which a change is rejected, in unix milliseconds. 0 means never.
+    """
+
+    command: JsonCommand
+    id: Annotated[str, Length(0, 64)] = ""
+    task: Name = DEFAULT
+    expires: Millis = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class JsonAnswer(Reply):
+    """The answer to a request. It has either a result or an error.
+
+    Attributes:
+        id: The request's id.
+        error: A stable name of the reason for a rejection.
+        detail: What went wrong and what to do.
+        repeated: Whether this is the stored answer to an earlier request with this id. Nothing was executed now.
+    """
+
+    ok: bool
+    id: str = ""
+    result: RoundStatus | RunSummary | None = None
+    error: str = ""
+    detail: str = ""
+    repeated: bool = False
+
+
+class EventKind(StrEnum):
+    """What an event reports."""
+
+    ROUND = "round"
+    RELEASE = "release"
+    WARNING = "warning"
+
+
+@dataclass(frozen=True, kw_only=True)
+class JsonEvent(Reply):
+    """A finished round, a new or changed release, or a new warning.
+
+    Attributes:
+        event: The name of the field that has the content.
+        time: When it was published, in unix milliseconds.
+    """
+
+    event: EventKind
+    task: str
+    time: int
+    round: RoundRow | None = None
+    release: ReleaseRow | None = None
+    warning: str = ""
+
+
+def parse_object(payload: bytes) -> Table:
+    """Parse a request's JSON.
+
+    Raises:
+        CommandError: It is too large, or is not a JSON object.
+    """
+    if len(payload) > MAX_REQUEST:
+        raise _invalid(f"it has {len(payload)} bytes, but the limit is {MAX_REQUEST}")
+    try:
+        table = json.loads(payload)
+    except (ValueError, RecursionError) as error:
+        raise _invalid(f"it is not JSON ({error})") from error
+    if not isinstance(table, dict):
+        raise _invalid("it is not a JSON object")
+    return table
+
+
+def id_of(table: Table) -> str:
+    """Return the id of a request that may be invalid. It is empty if the id is missing or invalid."""
+    found = table.get("id")
+    return found if isinstance(found, str) and _ID.fullmatch(found) else ""
+
+
+def decode_request(table: Table) -> JsonRequest:
+    """Check a parsed request.
+
+    Raises:
+        CommandError: A field is missing, unknown or invalid.
+    """
+    if unknown := table.keys() - {each.name for each in fields(JsonRequest)}:
+        raise _invalid(f"the field {min(unknown)!r} is unknown")
+    try:
+        request = schema.build(JsonRequest, table)
+    except SchemaError as error:
+        raise _invalid(str(error)) from error
+    if request.id != id_of(table):
+        raise _invalid("its id is not printable ASCII")
+    if not request.id and request.command is not JsonCommand.STATUS:
+        raise _invalid(f"{request.command} needs an id, so that a redelivered copy is not executed again")
+    return request
+
+
+def encode(message: Reply | Table) -> bytes:
+    """Return a message as one line of JSON. A number that is not finite becomes null."""
+    table = to_table(message) if isinstance(message, Reply) else message
+    return json.dumps(_finite(table), separators=(",", ":"), default=bytes.hex).encode()
+
+
+def _finite(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _finite(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_finite(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def _invalid(problem: str) -> CommandError:
+    return CommandError(
+        "invalid",
+        f'the request is invalid: {problem}. Expected {{"command": "round.start", "id": "a new string"}}, optionally '
+        f"with task and expires. The commands are {', '.join(JsonCommand)}.",
+    )
