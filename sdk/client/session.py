@@ -228,4 +228,7 @@ class OperatorSession:
 
 def access_list_hint(config: ConnectionConfig) -> str:
     """Return the advice for an operator whom the broker's access list may not name."""
-    return f"If the broker's ACL does not include {config.client_id}, regenerate it with `fleetfed broker render`."
+    return (
+        f"If the broker's ACL does not include {config.client_id}, run `fleetfed keys publish`. "
+        "Without a hub, regenerate it with `fleetfed broker render`."
+    )

@@ -39,9 +39,7 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
         RejectedError: the coordinator rejected it.
     """
     if operator is None:
-        return (
-            "The list was not sent, because the fleet's operator.toml was not found. To send it, run: fleetfed revoke"
-        )
+        return "The list was not sent, because no matching operator.toml was found. To send it, run: fleetfed revoke"
     path = operator
 
     async def send() -> None:

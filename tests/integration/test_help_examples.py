@@ -53,7 +53,7 @@ CIRCUMSTANCES = re.compile(
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
             "has no `?hub|has no enrollment service",
-            "no trust metadata is staged|no revocation list",
+            "no trust metadata is staged|no revocation list|node-red has no permission",
             "d-07|not a known member or serial",
             "examples have shape|not through enrollment|exists already|already exists|holds an identity already",
             r"already (contains authority\.key|has an identity)",

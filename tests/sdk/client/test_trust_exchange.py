@@ -28,9 +28,9 @@ def path(operator: OperatorConfig, tmp_path: Path) -> Path:
 async def test_revocation_list_and_bundle_are_delivered_unchanged(path: Path, coordinator: Scripted) -> None:
     replies = iter([reply_table(RevocationSummary), reply_table(TrustStatus)])
     coordinator.script = lambda _, message: [coordinator.answer(message, result=next(replies))]
-    delivered, _ = await asyncio.to_thread(deliver_list, path, b"the list", again="once more")
+    problem = await asyncio.to_thread(deliver_list, path, b"the list")
     await asyncio.to_thread(deliver_bundle, path, b"the bundle")
-    assert delivered
+    assert not problem
     assert [request.arguments for request, _, _ in coordinator.heard] == [
         {"revocations": b"the list"},
         {"bundle": b"the bundle"},
@@ -40,7 +40,7 @@ async def test_revocation_list_and_bundle_are_delivered_unchanged(path: Path, co
 async def test_rejected_revocation_list_raises_rejected_error(path: Path, coordinator: Scripted) -> None:
     coordinator.script = lambda _, message: [coordinator.answer(message, error="invalid", detail="an old version")]
     with pytest.raises(RejectedError, match="an old version"):
-        await asyncio.to_thread(deliver_list, path, b"the list", again="once more")
+        await asyncio.to_thread(deliver_list, path, b"the list")
 
 
 async def test_timeout_defers_list_delivery_and_fails_bundle_delivery(
@@ -49,7 +49,7 @@ async def test_timeout_defers_list_delivery_and_fails_bundle_delivery(
     monkeypatch.setattr(trust_exchange, "ControlClient", functools.partial(ControlClient, timeout=0.05))
     await broker.stop()
     assert await asyncio.to_thread(fetch_list, path) is None
-    delivered, detail = await asyncio.to_thread(deliver_list, path, b"the list", again="once more")
-    assert (delivered, detail.endswith("To try again, run: once more")) == (False, True)
+    detail = await asyncio.to_thread(deliver_list, path, b"the list")
+    assert detail.endswith("To try again, run: fleetfed revoke")
     with pytest.raises(NoAnswerError):
         await asyncio.to_thread(deliver_bundle, path, b"the bundle")

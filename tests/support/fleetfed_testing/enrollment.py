@@ -83,7 +83,7 @@ class EnrollmentHarness:
 
     def new_token(self, *, owner: str = "ward-3", now: int = NOW, **settings: Any) -> NewToken:
         """Create a token as the operator alice."""
-        own, settings = self.enroller.identity, {"site": "north", "lifetime": DAY} | settings
+        own, settings = self.enroller.identity, {"site": "north", "lifetime": DAY, **settings}
         return self.enroller.create_token(owner=owner, trust=(own.root, own.bundle), who="alice", now=now, **settings)
 
     def token(self, **settings: Any) -> str:
