@@ -224,8 +224,11 @@ def _run(options: argparse.Namespace) -> int:
 
     # The order matters: a fork must not inherit keys.
     with open_trainers(config, options.config[0].parent, fork=True) as trainers:
+        identity = _load_identity(config)
+        set_log_identity(identity.certificate.id, identity.certificate.site)
         process = DeviceProcess(once=options.once, wait=options.wait)
-        process.run_at_any_site(options.config[0], trainers, on_start=set_log_identity)
+        process.run(config, identity, trainers)
+    process.follow_moves(options.config[0], identity.certificate.site, set_log_identity)
     return 0
 
 

@@ -72,19 +72,24 @@ class DeviceProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
-    def run_at_any_site(
-        self, path: Path, trainers: Mapping[str, AnyTrainer], *, on_start: Callable[[str, str], object]
-    ) -> None:
-        """`run` the device of a ``device.toml``, again after each move. ``on_start`` receives its ID and its site."""
-        site = None
-        while site is None or not self._stopping.is_set():
+    def follow_moves(self, path: Path, site: str, on_start: Callable[[str, str], object]) -> None:
+        """Run a device whenever its certificate names another site than it last ran at.
+
+        Args:
+            path: its ``device.toml``.
+            site: where it has run so far; empty if it has not.
+            on_start: receives its ID and its site before each run.
+        """
+        while not self._stopping.is_set():
             config = load(path)
             identity = Identity.load(config.identity, role=Role.DEVICE)
             if site == identity.certificate.site:
                 return
             site = identity.certificate.site
-            on_start(identity.certificate.id, identity.certificate.site)
-            self.run(config, identity, trainers)
+            on_start(identity.certificate.id, site)
+            # A run closes its trainers permanently.
+            with open_trainers(config, path.parent) as trainers:
+                self.run(config, identity, trainers)
 
     def run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
         """Run one device: its first task in this thread, and each other one in its own. An error stops all of them.
@@ -143,10 +148,8 @@ class DeviceProcess:
 
     def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
         try:
-            config = load(path)
             SHARING.set(devices)
-            with open_trainers(config, path.parent) as trainers:
-                self.run_at_any_site(path, trainers, on_start=lambda name, site: MEMBER.set((name, site)))
+            self.follow_moves(path, "", lambda name, site: MEMBER.set((name, site)))
         except Exception as error:  # noqa: BLE001 - the other devices keep running
             expected = isinstance(error, FleetFedError | OSError)
             _log.error("the device configured in %s has stopped: %s", path, error, exc_info=not expected)

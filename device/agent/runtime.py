@@ -213,6 +213,7 @@ class DeviceRuntime:
         self._systemd = Notifier()
         self._received = 0
         self._stopping = False
+        self._is_moving = False
         self._ended = threading.Event()
         self._idle_watch: IdleWatch | None = None
 
@@ -254,7 +255,8 @@ class DeviceRuntime:
             while not self._stopping and not self._is_done():
                 self._run_once()
             self._reporter.stopped = True
-            self._systemd.stopping()
+            if not self._is_moving:
+                self._systemd.stopping()
             goodbye = self._announcer.goodbye(self._config.run.stop_as)
             self._store.save_messages(self._bulletin.cache)
         except Exception as error:
@@ -439,6 +441,7 @@ class DeviceRuntime:
     def _on_renewed(self, identity: Identity) -> None:
         if identity.certificate.site != self._receiver.certificate.site:
             _log.info("moving to the site %s", identity.certificate.site)
+            self._is_moving = True
             self.request_stop()
             return
         self._trust.issuer = identity.issuer_key

@@ -160,8 +160,9 @@ class ConnectionTrouble:
         if code == ReasonCode.NOT_AUTHORIZED:
             self._complain(
                 f"the access list of the broker at {connection.host}:{connection.port} does not include "
-                f"{connection.client_id}. Unless that identity was revoked, regenerate the list with `fleetfed broker "
-                "render` and reload the broker (SIGHUP). If the list does include it, check [broker] topic_prefix "
+                f"{connection.client_id}. Unless that identity was revoked, run `fleetfed keys publish`. Without a "
+                "hub, regenerate the list with `fleetfed broker render` and reload the broker (SIGHUP). "
+                "If the list does include it, check [broker] topic_prefix "
                 f"(currently {connection.topic_prefix!r})"
             )
             return False

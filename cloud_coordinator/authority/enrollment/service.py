@@ -160,8 +160,10 @@ class EnrollService(Service):
             self.enroller.rejected[error.reason] += 1
             raise
         if isinstance(command.body.operation, ImportAuthority | MoveDevices | RevokeEnrollments):
-            self._files_version = secrets.token_hex(8)
             self._files_due.set()
+        # A move changes only a list that names every device, and joined brokers have none.
+        if isinstance(command.body.operation, ImportAuthority | RevokeEnrollments):
+            self._files_version = secrets.token_hex(8)
         return await asyncio.to_thread(codec.encode, reply)
 
     # --- Running ------------------------------------------------------------------------------------------------------
