@@ -7,7 +7,6 @@ import threading
 import time
 from typing import Any
 
-import numpy as np
 from fleetfed_testing.device_site import CARD, Site
 
 from fleetfed.device.training.trainer import Trained
@@ -126,14 +125,9 @@ def test_the_end_of_the_round_stops_training(site: Site) -> None:
 
 
 def test_diverged_or_failed_training_declines_the_round(site: Site) -> None:
-    with np.load(site.directory / "data.npz") as arrays:
-        x, y = arrays["x"], arrays["y"]
-    # Peaks of a broken sensor.
-    x[:, 0, 0, 0] = 1e30
-    np.savez(site.directory / "data.npz", x=x, y=y)
     site.thread()
     site.publish_model()
-    site.next_plan(training=Training(learning_rate=1000.0, epochs=30, momentum=0.99))
+    site.next_plan(training=Training(learning_rate=1000.0, epochs=30, proximal=1.0))
     site.gateway.wait(lambda: site.gateway.declines)
     _, decline = site.gateway.declines[0]
     assert decline.reason is DeclineReason.DIVERGED

@@ -144,19 +144,16 @@ def test_training_with_adam_reduces_the_holdout_loss(files: Path) -> None:
 
 @pytest.mark.parametrize("how", ["blow up", "bad start"])
 def test_diverged_training_declines_the_round(files: Path, how: str) -> None:
-    if how == "blow up":
-        with np.load(files / "data.npz") as arrays:
-            x, y = arrays["x"], arrays["y"]
-        # Peaks of a broken sensor.
-        x[:, 0, 0, 0] = 1e30
-        np.savez(files / "data.npz", x=x, y=y)
-    else:
+    if how == "bad start":
         file = bytearray(MODEL.data)
         at = CARD.tensors[0].offset
         file[at : at + 4] = np.array([np.nan], dtype="<f4").tobytes()
         (files / "model.tflite").write_bytes(file)
     with pytest.raises(TrainingDeclinedError) as caught:
-        TfliteTrainer(settings(files)).train(task(files, learning_rate=1000.0, epochs=20))
+        # With the proximal term, each step overshoots a thousandfold.
+        TfliteTrainer(settings(files)).train(
+            task(files, learning_rate=1000.0, epochs=20, proximal=float(how == "blow up"))
+        )
     assert caught.value.reason is DeclineReason.DIVERGED
 
 

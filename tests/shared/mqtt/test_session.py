@@ -138,7 +138,7 @@ async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     )
     one.session.retain("state/g-1", b"ready")
     await one.until(lambda: one.losses)
-    assert "does not include g-1. Unless that identity was revoked, regenerate" in one.session.trouble.cause
+    assert "does not include g-1. Unless that identity was revoked, run" in one.session.trouble.cause
     broker.acl_file.write_text(cloud + "\nuser g-1\ntopic write state/g-1\ntopic read plan\n")
     broker.reload()
     await one.until(lambda: one.payloads == [b"7"])
