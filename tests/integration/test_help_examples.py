@@ -144,7 +144,7 @@ async def test_help_examples_run_without_usage_errors(tmp_path: Path) -> None:
             error = await asyncio.to_thread(outcome, line, directory)
             if "Traceback" in error or (error and not CIRCUMSTANCES.search(error)):
                 failed[line] = error
-            if line.startswith("fleetfed keys policy") and "--config" in line:
+            if line.startswith("fleetfed keys policy"):
                 # The fleet has this policy now, and takes no older one.
                 shutil.copytree(directory / "keys" / "trust", tmp_path / "files" / "keys" / "trust", dirs_exist_ok=True)
             shutil.rmtree(directory)
