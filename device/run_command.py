@@ -73,7 +73,7 @@ class DeviceProcess:
         make_thread(self._stop_at_signal, name="signals").start()
 
     def follow_moves(self, path: Path, site: str, on_start: Callable[[str, str], object]) -> None:
-        """Run a device whenever its certificate names another site than it last ran at.
+        """Run a device at its current site, and restart it after each move.
 
         Args:
             path: its ``device.toml``.

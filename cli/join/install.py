@@ -222,7 +222,7 @@ def _removed_if_empty(directory: Path) -> Iterator[None]:
 
 @contextmanager
 def as_owner(directory: Path) -> Iterator[None]:
-    """Let root act as a directory's owner, so that links placed by a compromised service gain it nothing."""
+    """Let root act as a directory's owner, so that a compromised service cannot redirect writes with symlinks."""
     found = directory.stat() if directory.exists() else None
     if os.geteuid() or found is None or not found.st_uid:
         yield

@@ -54,7 +54,7 @@ KINDS: Final = {
     "device": _Kind("device.toml", "device.config:DeviceConfig", "device", (), "fleetfed.device run --config {file}"),
     "operator": _Kind("operator.toml", "sdk.client.control:OperatorConfig", "coordinator", _CLOUD, ""),
 }
-"""In the order of starting. A machine has only some roles' libraries, so each schema is imported when it is needed."""
+"""Services start in this order. A machine has only some roles' libraries, so each schema is imported on demand."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

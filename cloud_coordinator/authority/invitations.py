@@ -1,4 +1,4 @@
-"""Issue the identities of servers and operators, and pack each machine's share into an invitation."""
+"""Issue the identities of servers and operators, and write one invitation per machine."""
 
 from __future__ import annotations
 
