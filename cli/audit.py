@@ -148,12 +148,15 @@ def _cells(entry: AuditEntry) -> tuple[object, ...]:
 def _verdict(path: Path, report: AuditReport) -> str:
     if report.problem:
         return f"{path}: CHECK FAILED: {report.problem}"
+    count = f"{report.count - report.trimmed} entries"
+    if report.trimmed:
+        count += f" after the {report.trimmed} that `keep_audit` deleted"
     if report.gaps:
         return (
-            f"{path}: {report.count} entries, none changed; signed by {report.key}. The coordinator was restored "
+            f"{path}: {count}, none changed; signed by {report.key}. The coordinator was restored "
             f"from a backup, so entries may be missing before entry {', '.join(map(str, report.gaps))}"
         )
-    return f"{path}: {report.count} entries, none changed, removed or cut off; signed by {report.key}"
+    return f"{path}: {count}, none changed, removed or cut off; signed by {report.key}"
 
 
 def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:

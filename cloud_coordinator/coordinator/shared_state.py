@@ -74,7 +74,7 @@ class SharedState:
         self._topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
         self.tasks: list[RunningTask] = []
         self.verifier = identity.verifier()
-        self.audit = open_audit_log(config.state, identity, store)
+        self.audit = open_audit_log(config.state, identity, store, keep=config.storage.keep_audit)
         publish = partial(self._retain, Broadcast.TRUST)
         self.trust = TrustPublisher(
             config.state, identity, config.identity, self.verifier, clock=clock, publish=publish

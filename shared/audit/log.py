@@ -16,6 +16,9 @@ retained status on the broker, and `fleetfed audit --anchors` keeps more. A serv
 An entry is durable before its action is confirmed. The head is written after the entry. So anything after the signed
 part was left by a crash and never confirmed, and the next `AuditLog.append` removes it. A crash just after an entry may
 also undo its action, which is logged again when it is repeated.
+
+With a retention setting, the service logs `TRIM` and then replaces the oldest entries by one line that states their
+number, size and last hash. Numbers and sizes still count from the first entry ever, so heads and anchors stay valid.
 """
 
 from __future__ import annotations
@@ -27,8 +30,9 @@ import json
 import logging
 import os
 import re
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -49,6 +53,8 @@ CATCH_UP: Final = "coordinator.catch_up"
 BEGIN: Final = "log.begin"
 BROKEN: Final = "log.broken"
 """This entry records that the program found its log corrupt, or shorter than an anchor."""
+TRIM: Final = "log.trim"
+"""This entry announces that the oldest entries are deleted. Without it, a log that lacks them fails the check."""
 MAX_LINE: Final = 8192
 """Most bytes of an entry."""
 _WATCH_SECONDS: Final = 30.0
@@ -56,6 +62,7 @@ _MAX_ABOUT: Final = 2000
 _FIRST: Final = "0" * 64
 """The hash before the first entry."""
 _END: Final = ',"hash":"{}"}}\n'
+_TRIMMED: Final = re.compile(rb'{"trimmed":([0-9]{1,15}),"size":([0-9]{1,15}),"hash":"([0-9a-f]{64})"}\n')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,6 +126,37 @@ class Head:
         return head
 
 
+@dataclass(frozen=True, slots=True)
+class Trimmed:
+    """The entries that retention has deleted from a log: their number, their bytes, and the last hash."""
+
+    entries: int = 0
+    size: int = 0
+    hash: str = _FIRST
+
+    @classmethod
+    def decode(cls, log: bytes) -> Trimmed:
+        """Parse the start of a log file. Only `read_log` verifies it."""
+        found = _TRIMMED.match(log)
+        return cls(int(found[1]), int(found[2]), found[3].decode()) if found else cls()
+
+    @classmethod
+    def read(cls, path: Path) -> Trimmed:
+        """Return what the log at ``path`` lacks; nothing if it does not exist."""
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            return cls.decode(file.readline(MAX_LINE))
+        return cls()
+
+    def line(self) -> bytes:
+        """Return the line that takes the place of these entries."""
+        table = {"trimmed": self.entries, "size": self.size, "hash": self.hash}
+        return f"{_json(table)}\n".encode() if self.entries else b""
+
+    def offset(self, size: int) -> int:
+        """Return the position in the file at which the first ``size`` bytes of all entries end."""
+        return max(0, size - self.size) + len(self.line())
+
+
 def current_user() -> str:
     """Return who runs this command, or called `sudo` to do so."""
     try:
@@ -134,15 +172,17 @@ class AuditLog:
         directory: the service's state directory.
         key: its signing key. A service with a new key begins a new log, and keeps the old one next to it.
         certificate: the encoded certificate of that key, by which the log is verified once the key is replaced.
+        keep: the number of recent entries that remain once the log has twice as many. None keeps all.
 
     Attributes:
         anchor: the content of the last head that this object read or wrote; empty before the first `append`.
     """
 
-    def __init__(self, directory: Path, key: SigningKey, certificate: bytes = b"") -> None:
+    def __init__(self, directory: Path, key: SigningKey, certificate: bytes = b"", *, keep: int | None = None) -> None:
         self._path = directory / LOG
         self._key = key
         self._certificate = certificate
+        self._keep = keep
         self.anchor = b""
 
     def files(self) -> list[Path]:
@@ -168,28 +208,51 @@ class AuditLog:
             self._verify_anchor(anchor)
         try:
             head, notes = self._resume(now, anchor)
-            if not notes and not entries:
-                return
-            number, last, text = head.entries, head.hash, bytearray()
-            for entry in (*notes, *entries):
-                number += 1
-                line = _encode(replace(entry, number=number, at=now))
-                last = _hash(last, line)
-                text += line + _END.format(last).encode()
-            with self._path.open("ab") as file:
-                if os.geteuid() == 0:
-                    # A command that root runs must not lock out the service, which runs as its own user.
-                    directory = self._path.parent.stat()
-                    os.fchown(file.fileno(), directory.st_uid, directory.st_gid)
-                file.truncate(head.size)
-                file.write(text)
-                file.flush()
-                os.fsync(file.fileno())
-            self._sign(Head(number, head.size + len(text), last, now))
+            if notes or entries:
+                head = self._write(head, (*notes, *entries), now)
+            if self._keep is not None and head.entries - Trimmed.read(self._path).entries > 2 * self._keep:
+                self._trim(head, head.entries - self._keep, now)
         except OSError as error:
             raise StorageError(
                 f"{self._path}: {error.strerror}; the action was not performed because it could not be logged"
             ) from error
+
+    def _write(self, head: Head, entries: Iterable[AuditEntry], now: int) -> Head:
+        number, last, text = head.entries, head.hash, bytearray()
+        for entry in entries:
+            number += 1
+            line = _encode(replace(entry, number=number, at=now))
+            last = _hash(last, line)
+            text += line + _END.format(last).encode()
+        with self._path.open("ab") as file:
+            self._hand_over()
+            file.truncate(Trimmed.read(self._path).offset(head.size))
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        return self._sign(Head(number, head.size + len(text), last, now))
+
+    def _hand_over(self) -> None:
+        # A command that root runs must not lock out the service, which runs as its own user.
+        if os.geteuid() == 0:
+            directory = self._path.parent.stat()
+            os.lchown(self._path, directory.st_uid, directory.st_gid)
+
+    def _trim(self, head: Head, count: int, now: int) -> None:
+        """Delete the entries up to number ``count``. A log that was tampered with is kept whole, as evidence."""
+        if problem := read_log(self._path, wanted=lambda entry: False).problem:
+            self._write(*self._begin_again(now, problem=problem), now)
+            return
+        last, *kept = self._path.read_bytes().splitlines(keepends=True)[count - head.entries - 1 :]
+        trimmed = Trimmed(count, head.size - sum(map(len, kept)), json.loads(last)["hash"])
+        self._write(head, [AuditEntry(who="fleetfed", what=TRIM, about=asdict(trimmed))], now)
+        # Earlier logs are older still, and only the first entry refers to them.
+        for path in self.files():
+            if path.stem != self._path.stem:
+                path.unlink()
+        rest = self._path.read_bytes()[Trimmed.read(self._path).offset(trimmed.size) :]
+        write_atomic(self._path, trimmed.line(), rest)
+        self._hand_over()
 
     def _verify_anchor(self, anchor: bytes) -> None:
         try:
@@ -208,8 +271,13 @@ class AuditLog:
             self._sign(Head())
         try:
             head, signed = _read_head(self._path)
-            if size < head.size:
-                raise ConfigError(f"the log was truncated by {head.size - size} bytes")
+            trimmed = Trimmed.read(self._path)
+            end = trimmed.offset(head.size)
+            if size < end:
+                raise ConfigError(f"the log was truncated by {end - size} bytes")
+            # Otherwise a forged first line would make the repair below delete signed entries.
+            if trimmed.entries and size > end and missing_entries(self._path, head, head):
+                raise ConfigError("the log's first line was changed")
         except ConfigError as error:
             return self._begin_again(now, problem=str(error))
         if head.key != self._key.public:
@@ -218,9 +286,9 @@ class AuditLog:
                 now, old=head, problem="the log's head was signed by another key" if self.anchor else ""
             )
         notes = [] if head.entries else [AuditEntry(who="fleetfed", what=BEGIN)]
-        if size > head.size:
-            _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - head.size)
-            notes.append(AuditEntry(who="fleetfed", what="log.repair", about={"bytes": size - head.size}))
+        if size > end:
+            _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - end)
+            notes.append(AuditEntry(who="fleetfed", what="log.repair", about={"bytes": size - end}))
         for each in anchors - {signed}:
             earlier = Head.decode(each, "the anchor")
             if (problem := missing_entries(self._path, head, earlier)) and not self._was_restored(since=earlier.at):
@@ -289,10 +357,12 @@ def missing_entries(path: Path, head: Head, earlier: Head) -> str:
     """
     if not earlier.entries:
         return ""
-    end = _END.format(earlier.hash).encode()
+    end, trimmed = _END.format(earlier.hash).encode(), Trimmed.read(path)
+    if earlier.size < trimmed.size + len(end):
+        return f"the anchor of {format_time(earlier.at)} is older than the entries that `keep_audit` keeps"
     if earlier.size <= head.size:
         with path.open("rb") as file:
-            file.seek(earlier.size - len(end))
+            file.seek(trimmed.offset(earlier.size) - len(end))
             if file.read(len(end)) == end:
                 return ""
     return (
@@ -312,7 +382,8 @@ class AuditReport:
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
         gaps: numbers of the entries before which others may be missing, because a backup was restored.
-        own: the entries `BEGIN`, `BROKEN` and `RESTORE`, whatever was asked for.
+        own: the entries `BEGIN`, `BROKEN`, `RESTORE` and `TRIM`, whatever was asked for.
+        trimmed: number of the oldest entries that retention has deleted.
     """
 
     entries: tuple[AuditEntry, ...]
@@ -321,6 +392,7 @@ class AuditReport:
     problem: str
     gaps: tuple[int, ...] = ()
     own: tuple[AuditEntry, ...] = ()
+    trimmed: int = 0
 
     @property
     def key(self) -> str:
@@ -345,7 +417,6 @@ def read_log(
         return AuditReport((), 0, None, "the log is missing: either the service never ran or the log was deleted")
     head, no_head, own = None, "", []
     found, problem, gaps, before = [], "", [], ""
-    number, position, last = 0, 0, _FIRST
     try:
         try:
             stated, _ = _read_head(path)
@@ -355,6 +426,9 @@ def read_log(
         except ConfigError as error:
             no_head = str(error)
         with path.open("rb") as file:
+            trimmed = Trimmed.decode(file.readline(MAX_LINE))
+            file.seek(len(trimmed.line()))
+            number, position, last = trimmed.entries, trimmed.size, trimmed.hash
             # What follows the signed part is being written at this moment, or was left by a crash.
             while (head is None or position < head.size) and (line := file.readline(MAX_LINE)):
                 number += 1
@@ -368,21 +442,29 @@ def read_log(
                     if what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
                         gaps.append(number)
                     before = what
-                    if what in (BEGIN, BROKEN, RESTORE):
+                    if what in (BEGIN, BROKEN, RESTORE, TRIM):
                         own.append(entry)
                     if wanted(entry):
                         found.append(entry)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     if head is not None and not problem:
-        if number < head.entries:
-            problem = (
-                f"entry {number + 1} is missing, along with all later ones; the signed head covers {head.entries} "
-                "entries"
-            )
-        elif (number, position, last) != (head.entries, head.size, head.hash):
-            problem = "entries were rewritten: their hash chain is intact, but it does not match the signed head"
-    return AuditReport(tuple(found), number, head, problem or no_head, tuple(gaps), tuple(own))
+        problem = _compare(head, Head(number, position, last))
+    if trimmed.entries and not any(each.what == TRIM and each.about == asdict(trimmed) for each in own):
+        problem = problem or f"the first {trimmed.entries} entries were removed, but not by the service"
+    return AuditReport(tuple(found), number, head, problem or no_head, tuple(gaps), tuple(own), trimmed.entries)
+
+
+def _compare(head: Head, found: Head) -> str:
+    """Describe how the end of a log differs from its signed head."""
+    if found.entries < head.entries:
+        return (
+            f"entry {found.entries + 1} is missing, along with all later ones; the signed head covers {head.entries} "
+            "entries"
+        )
+    if (found.entries, found.size, found.hash) != (head.entries, head.size, head.hash):
+        return "entries were rewritten: their hash chain is intact, but it does not match the signed head"
+    return ""
 
 
 def _check(line: bytes, number: int, before: str) -> tuple[AuditEntry | None, str, str]:
@@ -443,10 +525,17 @@ def signed_part(path: Path) -> dict[Path, bytes]:
     """Return the content of a log's head, and of the log as far as that head signs it; nothing for an invalid head."""
     try:
         # The head is read first, since an entry may be added meanwhile.
-        head = head_of(path).read_bytes()
-        return {head_of(path): head, path: path.read_bytes()[: int(json.loads(head)["size"])]}
+        head, log = head_of(path).read_bytes(), path.read_bytes()
+        return {head_of(path): head, path: log[: Trimmed.decode(log).offset(int(json.loads(head)["size"]))]}
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return {}
+
+
+def continues(log: bytes, earlier: bytes) -> bool:
+    """Return whether one copy of a log equals or extends an ``earlier`` one, as far as retention has kept both."""
+    own, other = Trimmed.decode(log), Trimmed.decode(earlier)
+    start = max(own.size, other.size)
+    return log[own.offset(start) :].startswith(earlier[other.offset(start) :])
 
 
 def _read_head(path: Path) -> tuple[Head, bytes]:

@@ -67,6 +67,7 @@ class EnrollConfig:
         host: The address to listen on.
         port: The TCP port to listen on.
         days: The lifetime of new certificates, in days. Devices renew halfway through it, or at any time later.
+        keep_audit: The number of recent entries that the audit log keeps. By default, it keeps all.
         broker: Where to write the files of a broker that `fleetfed join` did not set up.
         limits: The limits on connections and requests.
         monitoring: The metrics endpoint.
@@ -79,6 +80,7 @@ class EnrollConfig:
     host: Annotated[str, Length(1, 253)] = "0.0.0.0"  # noqa: S104 - devices come from anywhere
     port: Annotated[int, Range(0, 65535)] = 8443
     days: Annotated[int, Range(1, LIFELONG_DAYS)] = LIFELONG_DAYS
+    keep_audit: Annotated[int, Range(1000, 1_000_000)] | None = None
     broker: BrokerFiles | None = None
     limits: EnrollmentLimits = field(default_factory=EnrollmentLimits)
     monitoring: MonitoringConfig = field(default_factory=MonitoringConfig)

@@ -113,7 +113,9 @@ class Enroller:
             self.server_ca = authorities.read_bytes()
         except OSError as error:
             raise unreadable(authorities, error) from error
-        self._audit = AuditLog(settings.state, self.identity.key, self.identity.encoded_certificate)
+        self._audit = AuditLog(
+            settings.state, self.identity.key, self.identity.encoded_certificate, keep=settings.keep_audit
+        )
         self._lock = threading.Lock()
         register = settings.state / "enroll.sqlite"
         if not register.exists():
@@ -543,10 +545,13 @@ class Enroller:
             return self._count("directory", now // 1000)
 
     def tidy(self, *, now: int) -> None:
-        """Delete answers and tokens that no device can need any more."""
+        """Delete answers, tokens and certificates that no device can need any more."""
         with self._writing():
             self._store.forget_answers(now - _ANSWERS_KEPT)
             self._store.forget_tokens(now - _ANSWERS_KEPT)
+            if outdated := self._store.outdated_serials():
+                # The authority excludes a device by any of its serial numbers.
+                self._store.forget_certificates(outdated - self._revoked_by_authority(now))
 
     def check_audit_log(self, *, now: int) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""

@@ -7,6 +7,7 @@ request gets the stored answer. Several processes may use one registry; each wri
 from __future__ import annotations
 
 import dataclasses
+import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -195,8 +196,12 @@ class EnrollmentStore:
         return self._db.execute("UPDATE token SET revoked = ? WHERE label = ?", (now, label)).rowcount == 1
 
     def forget_tokens(self, before: int) -> None:
-        """Delete tokens that expired before ``before``."""
+        """Delete tokens that expired before ``before``, and the trust metadata that only they needed."""
         self._db.execute("DELETE FROM token WHERE expires < ?", (before,))
+        self._db.execute(
+            "DELETE FROM fact WHERE (name LIKE 'root %' OR name LIKE 'bundle %') "
+            "AND substr(name, instr(name, ' ') + 1) NOT IN (SELECT trust FROM token)"
+        )
 
     # --- Devices and certificates -------------------------------------------------------------------------------------
 
@@ -234,6 +239,23 @@ class EnrollmentStore:
         """Return the id of the device that got this serial number."""
         rows = self._rows("SELECT device FROM certificate WHERE serial = ?", serial)
         return str(rows[0][0]) if rows else None
+
+    def outdated_serials(self) -> set[int]:
+        """Return the serial numbers of certificates that had expired before two later ones were issued.
+
+        One renewal under a wrong clock therefore cannot erase a valid certificate, which may yet be revoked.
+        """
+        rows = self._rows(
+            "SELECT old.serial FROM certificate old JOIN certificate new USING (device) "
+            "WHERE new.serial > old.serial AND new.not_before > old.not_after GROUP BY old.serial HAVING count(*) > 1"
+        )
+        return {int(serial) for (serial,) in rows}
+
+    def forget_certificates(self, serials: set[int]) -> None:
+        """Delete certificates, and the answers that contain them."""
+        listed = (json.dumps(list(serials)),)
+        self._db.execute("DELETE FROM answer WHERE serial IN (SELECT value FROM json_each(?))", listed)
+        self._db.execute("DELETE FROM certificate WHERE serial IN (SELECT value FROM json_each(?))", listed)
 
     def last_serial(self) -> int:
         """Return the highest serial number issued; 0 for none."""

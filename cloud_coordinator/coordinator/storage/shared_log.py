@@ -11,7 +11,17 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.shared.audit.log import FILE_NAME, LOG, AuditEntry, AuditLog, Head, missing_entries, signed_part
+from fleetfed.shared.audit.log import (
+    FILE_NAME,
+    LOG,
+    AuditEntry,
+    AuditLog,
+    Head,
+    Trimmed,
+    continues,
+    missing_entries,
+    signed_part,
+)
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import Identity
@@ -24,10 +34,10 @@ TRUST: Final = "trust.bin"
 class SharedLog(AuditLog):
     """An `AuditLog` that keeps the database's copy of its files up to date."""
 
-    def __init__(self, state: Path, identity: Identity, store: CoordinatorStore) -> None:
-        super().__init__(state, identity.key, identity.encoded_certificate)
+    def __init__(self, state: Path, identity: Identity, store: CoordinatorStore, *, keep: int | None) -> None:
+        super().__init__(state, identity.key, identity.encoded_certificate, keep=keep)
         self._state, self._store = state, store
-        self._copied = Head()
+        self._copied, self._trimmed = Head(), Trimmed()
         self._others: dict[str, bytes] = {}
 
     def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
@@ -44,39 +54,45 @@ class SharedLog(AuditLog):
         others = {path.name: b"" if path.suffix == ".jsonl" else path.read_bytes() for path in paths}
         if others == self._others:
             return
-        grown = others.keys() == self._others.keys() and not missing_entries(log, head, self._copied)
-        start = self._copied.size if grown else 0
+        trimmed = Trimmed.read(log)
+        is_same_log = (others.keys(), trimmed) == (self._others.keys(), self._trimmed)
+        grown = is_same_log and not missing_entries(log, head, self._copied)
+        start = trimmed.offset(self._copied.size) if grown else 0
         with self._store.transaction(), log.open("rb") as file:
             if not grown:
                 self._store.drop_files()
             file.seek(start)
-            self._store.put_file(LOG, file.read(head.size - start), start=start)
+            self._store.put_file(LOG, file.read(trimmed.offset(head.size) - start), start=start)
             for path in paths:
                 if path != log and (not grown or others[path.name] != self._others[path.name]):
                     self._store.put_file(path.name, path.read_bytes())
-        self._copied, self._others = head, others
+        self._copied, self._trimmed, self._others = head, trimmed, others
 
 
 def fetch_files(state: Path, store: CoordinatorStore) -> None:
     """Write the database's copies to the state directory, unless the log there continues the copied one."""
     files = store.files()
     local, copied = signed_part(state / LOG).get(state / LOG, b""), files.get(LOG, b"")
-    if local != copied and local.startswith(copied):
+    if local != copied and continues(local, copied):
         return
-    if not copied.startswith(local):
+    if not continues(copied, local):
         kept = state / f"{LOG}.replaced"
         while kept.exists():
             kept = kept.with_name(f"{kept.name}~")
         _log.warning("the database has a different audit log; keeping this machine's as %s", kept)
         write_atomic(kept, local)
+    if Trimmed.decode(copied).entries:
+        for path in state.glob("audit-*"):
+            if FILE_NAME.fullmatch(path.name):
+                path.unlink()
     for name, content in files.items():
         if name == TRUST or FILE_NAME.fullmatch(name):
             write_atomic(state / name, content)
 
 
-def open_audit_log(state: Path, identity: Identity, store: CoordinatorStore) -> AuditLog:
+def open_audit_log(state: Path, identity: Identity, store: CoordinatorStore, *, keep: int | None = None) -> AuditLog:
     """Return the coordinator's audit log. Call this before the trust metadata is read."""
     if not store.is_shared:
-        return AuditLog(state, identity.key, identity.encoded_certificate)
+        return AuditLog(state, identity.key, identity.encoded_certificate, keep=keep)
     fetch_files(state, store)
-    return SharedLog(state, identity, store)
+    return SharedLog(state, identity, store, keep=keep)

@@ -321,3 +321,48 @@ async def test_failed_audit_log_check_is_logged_and_retried(
     with pytest.raises(asyncio.CancelledError):
         await audit.watch_log(AsyncMock(side_effect=[StorageError("disk full"), None, asyncio.CancelledError]))
     assert caplog.messages == ["cannot check the audit log: disk full"]
+
+
+# --- Retention --------------------------------------------------------------------------------------------------------
+
+ENTRY = AuditEntry(who="alice", what="round.start")
+
+
+def test_log_with_retention_stays_bounded_and_verifiable_across_restarts(tmp_path: Path) -> None:
+    AuditLog(tmp_path, SigningKey.generate()).append(ENTRY, now=NOW)
+    anchor = b""
+    for number in range(30):
+        log = AuditLog(tmp_path, KEY, keep=4)
+        log.append(ENTRY, now=NOW, anchor=anchor)
+        anchor, report = log.anchor, read_log(tmp_path / LOG, key=KEY.public)
+        assert not report.problem
+        assert min(number, 4) <= len(report.entries) == report.count - report.trimmed <= 8
+        assert BROKEN not in [each.what for each in report.own]
+    assert audit.signed_part(tmp_path / LOG) == {path: path.read_bytes() for path in log.files()}
+
+
+def test_removing_old_entries_without_the_key_is_detected(tmp_path: Path) -> None:
+    path = written(tmp_path, 9)
+    first, *rest = path.read_bytes().splitlines(keepends=True)
+    path.write_bytes(audit.Trimmed(1, len(first), json.loads(first)["hash"]).line() + b"".join(rest))
+    assert "not by the service" in problem(path)
+
+
+@pytest.mark.parametrize("forged", [b"", audit.Trimmed(1, 900).line()], ids=["entry", "first line"])
+def test_retention_keeps_a_log_that_was_tampered_with(tmp_path: Path, forged: bytes) -> None:
+    path = written(tmp_path, 9)
+    changed = forged + path.read_bytes().replace(b"alice", b"carol", 1)
+    path.write_bytes(changed)
+    AuditLog(tmp_path, KEY, keep=4).append(now=NOW)
+    assert read_log(path).entries[-1].what == BROKEN
+    assert (tmp_path / f"audit-{NOW}.jsonl").read_bytes() == changed
+
+
+def test_crash_between_announcing_and_trimming_leaves_a_valid_log(tmp_path: Path) -> None:
+    path = written(tmp_path, 9)
+    whole = path.read_bytes()
+    AuditLog(tmp_path, KEY, keep=4).append(now=NOW)
+    path.write_bytes(whole + path.read_bytes().splitlines(keepends=True)[-1])
+    assert not problem(path)
+    AuditLog(tmp_path, KEY, keep=4).append(now=NOW)
+    assert (problem(path), read_log(path).trimmed) == ("", 6)

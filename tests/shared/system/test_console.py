@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from fleetfed.cli import app, output
+from fleetfed.cli import app, exits, output
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.system import health
 from fleetfed.shared.system.console import (
@@ -105,7 +105,7 @@ def test_coordinator_rejection_is_printed_without_control_characters(
         raise RejectedError("invalid", EVIL)
 
     monkeypatch.setattr(app.cli, "main", reject)
-    assert app.run(["model", "list"]) == output.EXIT_REJECTED
+    assert app.run(["model", "list"]) == exits.REJECTED
     assert not unsafe(capsys.readouterr().err)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import ssl
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from cryptography.x509.oid import NameOID
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, sealed
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.store import EnrollmentStore
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
@@ -319,6 +321,18 @@ def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: E
     assert before.serial // SERIALS < after.serial // SERIALS == own.serial
     # A certificate of the present identity is fresh.
     assert enrollment.renew("d1", now=NOW + 2 * DAY).certificate == after
+
+
+def test_years_of_renewals_leave_few_certificates_and_the_device_revocable(enrollment: EnrollmentHarness) -> None:
+    enrollment.enroll("d1", url="https://localhost")
+    for now in range(NOW + 100 * DAY, NOW + 800 * DAY, 100 * DAY):
+        latest = enrollment.renew("d1", now=now).certificate
+    token = enrollment.token(now=now)
+    enrollment.enroller.tidy(now=now)
+    with closing(EnrollmentStore(enrollment.settings.state / "enroll.sqlite")) as store:
+        assert len(store.certificates()) == 2
+    assert enrollment.revoke([latest.id], now=now)
+    assert enrollment.enroll("d2", token=token, now=now).root == enrollment.enroller.identity.root
 
 
 def test_renewal_by_revoked_device_is_rejected(enrollment: EnrollmentHarness) -> None:

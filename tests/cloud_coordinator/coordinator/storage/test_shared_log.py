@@ -20,10 +20,12 @@ FLEET = SignedFleet()
 OLD, NEW = (FLEET.identity(name, Role.COORDINATOR, "_") for name in ("old", "new"))
 
 
-def write(state: Path, store: CoordinatorStore, *names: str, identity: Identity = OLD) -> list[str]:
+def write(
+    state: Path, store: CoordinatorStore, *names: str, identity: Identity = OLD, keep: int | None = None
+) -> list[str]:
     """Start on a machine and log commands; return all commands of its verified logs."""
     state.mkdir(exist_ok=True)
-    log = open_audit_log(state, identity, store)
+    log = open_audit_log(state, identity, store, keep=keep)
     log.append(now=1)
     for name in names:
         log.append(AuditEntry(who="alice", what=name), now=2)
@@ -60,3 +62,11 @@ def test_a_database_from_an_older_dump_does_not_shorten_the_log(tmp_path: Path, 
     for name, content in dump.items():
         store.put_file(name, content)
     assert write(tmp_path / "a", store) == write(tmp_path / "b", store) == ["1", "2"]
+
+
+def test_retention_limits_the_databases_copy_and_every_machine(tmp_path: Path, store: CoordinatorStore) -> None:
+    write(tmp_path / "a", store, "0")
+    write(tmp_path / "a", store, "1", identity=NEW)
+    assert write(tmp_path / "b", store, *"234567", identity=NEW, keep=3) == [*"4567"]
+    assert write(tmp_path / "a", store, identity=NEW) == [*"4567"]
+    assert store.files() == {path.name: path.read_bytes() for path in (tmp_path / "a").iterdir()}
