@@ -31,6 +31,7 @@ def test_init_with_a_mistake_creates_nothing(tmp_path: Path, capsys: pytest.Capt
 def test_key_directory_keeps_no_private_key_of_an_invited_member(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker north.example")
     hub.run("invite operator alice")
+    hub.run("keys policy set minimum_cohort=6")
     assert {path.parts[2] for path in Path("keys/identities").rglob("*key*")} == {"operator"}
     assert {path.stat().st_mode & 0o777 for path in Path().glob("*.invitation")} == {0o600}
     assert "never overwritten" in hub.fails("init acme --hub hub --model digits --dir . --out other")
@@ -90,3 +91,11 @@ def test_newer_invitation_replaces_a_gateways_identity_and_an_older_one_does_not
     for file in ("main.invitation", "hub.invitation"):
         assert hub.run(f"join {file} --dir hub")["services"][-1]["id"] == "g-main-2"
     assert "user g-main\ntopic deny" in acl(hub)
+
+
+def test_replaced_coordinator_is_revoked_and_its_successor_gets_the_online_keys(hub: JoinedHub) -> None:
+    hub.run("invite coordinator --replace --model digits --out next.invitation", 1)
+    assert hub.run("join next.invitation --dir cloud")["services"][0]["id"] == "coordinator-2"
+    assert {row["id"] for row in hub.run("members")["members"] if row["revoked"]} == {"coordinator"}
+    assert "user coordinator\ntopic deny" in acl(hub)
+    assert len(list(Path("cloud/coordinator/identity/trust").glob("*.key"))) == 2

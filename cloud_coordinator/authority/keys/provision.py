@@ -11,7 +11,7 @@ from fleetfed.cloud_coordinator.authority.keys.owners import MissingSignatures, 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
-from fleetfed.shared.trust.identity import BUNDLE_FILE, ROOT_FILE, TRUST_DIRECTORY
+from fleetfed.shared.trust.identity import BUNDLE_FILE, KEY_FILE, ROOT_FILE, TRUST_DIRECTORY
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Snapshot, Timestamp
@@ -113,7 +113,8 @@ def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[Iss
         trust = directory / TRUST_DIRECTORY
         write_atomic(trust / ROOT_FILE, owners.roots[-1])
         write_atomic(trust / BUNDLE_FILE, bundle)
-        if member.role is MemberRole.COORDINATOR:
+        # An invited coordinator has taken its private keys out of this directory.
+        if member.role is MemberRole.COORDINATOR and (directory / KEY_FILE).exists():
             wanted = {key for role in (Snapshot.type, Timestamp.type) for key in tuf.keys_of(owners.root.signed, role)}
             for path in owners.online_keys:
                 if SigningKey.load(path).id in wanted:
