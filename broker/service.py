@@ -1,6 +1,6 @@
 """The broker service: run Mosquitto, and keep its access list, CAs and revocation lists equal to the hub's.
 
-`fleetfed join` starts it as ``python -m fleetfed.broker.service broker.toml``. The files stay on disk, so a site's
+`fleetfed join` starts it as ``python -m fleetfed.broker.service mosquitto.toml``. The files stay on disk, so a site's
 broker also starts while its uplink is down.
 """
 
@@ -44,7 +44,7 @@ _TICK: Final = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerServiceConfig:
-    """The ``broker.toml`` that `fleetfed join` writes.
+    """The ``mosquitto.toml`` that `fleetfed join` writes.
 
     Attributes:
         identity: The identity directory.
@@ -171,11 +171,13 @@ class BrokerService:
             return
         self._reported = status, time.monotonic()
         # A full disk must not stop the broker.
-        with suppress(OSError):
-            if status == before:
+        try:
+            if status == before and path.exists():
                 os.utime(path)
             else:
                 write_unsynced(path, json.dumps(status | {"updated": unix_ms()}).encode())
+        except OSError as error:
+            _log.warning("cannot write %s, so health checks will fail: %s", path, error.strerror)
         if self._is_listening:
             self._systemd.ready(f"listening on port {self._settings.port}")
         self._systemd.alive()

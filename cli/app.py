@@ -6,15 +6,13 @@ import importlib
 import logging
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import console
-from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import TextFormatter
 from fleetfed.shared.version import VERSION
 
@@ -129,10 +127,10 @@ def run(arguments: Sequence[str] | None = None, *, command: click.Command = cli)
             output.print_json({"error": "usage", "detail": error.format_message()})
         else:
             error.show()
-        return output.EXIT_CONFIG if isinstance(error, click.UsageError | click.FileError) else output.EXIT_FAILED
+        return exits.CONFIG if isinstance(error, click.UsageError | click.FileError) else exits.FAILED
     except (click.Abort, KeyboardInterrupt):
         print("interrupted", file=sys.stderr)
-        return output.EXIT_INTERRUPTED
+        return exits.INTERRUPTED
     except BrokenPipeError:
         raise
     except SystemExit:
@@ -140,22 +138,6 @@ def run(arguments: Sequence[str] | None = None, *, command: click.Command = cli)
         if sys.stdout is not stdout:
             raise BrokenPipeError from None
         raise
-    except FleetFedError as error:
-        label, code = output.classify(error)
-        return _failed(label, str(error), code, arguments)
-    except OSError as error:
-        remedy = disk_remedy(error, Path())
-        if remedy:
-            return _failed("storage", f"{error.filename or '.'}: {remedy}", output.EXIT_STORAGE, arguments)
-        # An unavailable port or a missing permission: the message has the file and the cause, and a traceback adds
-        # nothing.
-        return _failed("os_error", str(error), output.EXIT_FAILED, arguments)
+    except (FleetFedError, OSError) as error:
+        return exits.report(error, as_json=output.json_wanted(arguments))
     return result if isinstance(result, int) else 0
-
-
-def _failed(label: str, detail: str, code: int, arguments: Sequence[str] | None) -> int:
-    if output.json_wanted(arguments):
-        output.print_json({"error": label, "detail": detail})
-    else:
-        console.print_error("fleetfed", detail)
-    return code

@@ -14,7 +14,7 @@ from fleetfed.broker.engines import Engine, render_permissions
 from fleetfed.broker.inventory import Inventory, load_inventory
 from fleetfed.broker.mosquitto import find_mosquitto, probe
 from fleetfed.broker.render import acl_warnings, render
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.control.operator_file import SEARCH_ORDER, operator_file
@@ -247,4 +247,4 @@ def check(config_path: Path, take_over: bool, timeout: float, as_json: bool) -> 
         for address, rows in brokers.items():
             cells = ((row.check, row.result.value, row.found, row.fix) for row in rows)
             output.table(("check", "result", "found", "fix"), cells, title=address)
-    return output.EXIT_FAILED if failed else 0
+    return exits.FAILED if failed else 0

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.control import connected, control_options
 from fleetfed.cli.metrics import metric_option
 from fleetfed.sdk.client.evaluation import run_evaluation
@@ -53,7 +53,7 @@ def evaluate(
         output.print_json(row)
     else:
         console.print_lines(*describe(row))
-    return output.EXIT_FAILED if row.score is None and not row.drift else 0
+    return exits.FAILED if row.score is None and not row.drift else 0
 
 
 def describe(row: RoundRow) -> list[str]:

@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.invite import broker_address, coordinator_options, hub_options, read_inputs, require_new
 from fleetfed.cli.keys import create_keys, key_options
+from fleetfed.cli.server_options import broker_address, coordinator_options, hub_options, read_inputs, require_new
 from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.network import Network

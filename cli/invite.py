@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
-import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -12,11 +10,21 @@ from typing import Final
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
 from fleetfed.cli.members import revoke_members
 from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
+from fleetfed.cli.server_options import (
+    BROKER_PORT,
+    FILE,
+    broker_address,
+    coordinator_options,
+    host_name,
+    hub_options,
+    read_inputs,
+    require_new,
+)
 from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.enrollment.endorsement import EndorsedTpm
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
@@ -26,16 +34,12 @@ from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
-from fleetfed.shared.mqtt.config import split_address
-from fleetfed.shared.node.hub_client import PORT, hub_address, hub_url
+from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, InviteDevices, ListEnrollments
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_BROKER_PORT: Final = 8883
-_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
-_PORT: Final = click.IntRange(1, 65535)
 _UNITS: Final = {"s": 1000, "m": 60_000, "h": DAY // 24, "d": DAY}
 
 
@@ -54,35 +58,6 @@ def _spent(text: str) -> int:
     return SPENT_ALL if text == "all" else min(int(text), SPENT_ALL)
 
 
-def _host(text: str) -> str:
-    if re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", text, re.ASCII):
-        return text
-    try:
-        return str(ipaddress.ip_address(text))
-    except ValueError:
-        raise click.BadParameter(f"{text!r}: expected a host name or an IP address, without a port") from None
-
-
-hub_options = combined(
-    click.option(
-        "--hub",
-        "hosts",
-        type=_host,
-        multiple=True,
-        required=True,
-        metavar="HOST",
-        help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
-    ),
-    click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
-    click.option("--broker-port", type=_PORT, default=_BROKER_PORT, show_default=True, help="Port of the broker."),
-    click.option("--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."),
-)
-coordinator_options = combined(
-    click.option(
-        "--model", required=True, help="First model: a .keras or .tflite file, or a built-in one like digits."
-    ),
-    click.option("--validation", type=_FILE, help="Examples on which the coordinator evaluates every version."),
-)
 _file_options = combined(
     click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="[default: NAME.invitation]"),
     config_option,
@@ -90,35 +65,6 @@ _file_options = combined(
     output.json_option,
 )
 _replace_option = click.option("--replace", is_flag=True, help="Revoke the current identity, whose keys may be lost.")
-
-
-def broker_address(text: str, port: int) -> tuple[str, int]:
-    """Parse ``HOST[:PORT]``, which may be empty."""
-    host, port = split_address(text, port) if text else ("", port)
-    return host and _host(host), port
-
-
-def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
-    """Return a coordinator's files by name, the model first.
-
-    Raises:
-        ConfigError: The model cannot be read or built.
-    """
-    from fleetfed.sdk.models import as_run
-
-    run = as_run(model)
-    files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
-    return files | ({f"validation{''.join(validation.suffixes)}": validation.read_bytes()} if validation else {})
-
-
-def require_new(path: Path, option: str) -> Path:
-    """Return ``path``; raise `ConfigError` if it exists or cannot be created."""
-    if path.exists():
-        raise ConfigError(f"{path} already exists, and is never overwritten. Choose a different {option}")
-    parent = next(each for each in path.absolute().parents if each.exists())
-    if not parent.is_dir() or not os.access(parent, os.W_OK):
-        raise ConfigError(f"cannot write to {parent}. Choose a different {option}")
-    return path
 
 
 @click.group(epilog=output.example("fleetfed invite device", "fleetfed invite gateway --site north"))
@@ -141,7 +87,7 @@ def invite() -> None:
 @click.option(
     "--hub",
     "host",
-    type=_host,
+    type=host_name,
     metavar="HOST",
     envvar="FLEETFED_HUB",
     show_envvar=True,
@@ -153,8 +99,8 @@ def invite() -> None:
     metavar="ROUNDS|all",
     help="Participations that the privacy ledger starts with.  [default: all on known hardware, otherwise 0]",
 )
-@click.option("--tpm", type=_FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.")
-@click.option("--tpm-ca", type=_FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
+@click.option("--tpm", type=FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.")
+@click.option("--tpm-ca", type=FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
 @config_option
 @output.json_option
 def device(
@@ -249,7 +195,7 @@ def gateway(
     if upstream not in (CLOUD_SITE, *live):
         raise ConfigError(f"the upstream site {upstream} has no gateway. Invite that one first")
     out, old = require_new(out or Path(f"{site}.invitation"), "--out"), Network.load(directory).brokers.get(site)
-    host, port = (old.host, old.port) if old and not broker else broker_address(broker, _BROKER_PORT)
+    host, port = (old.host, old.port) if old and not broker else broker_address(broker, BROKER_PORT)
     replaced = _replaced([live[site]] if site in live else [], replace) + ([old.id] if old else [])
     problem = _revoke(keyring, replaced, config)
     members = [invitations.issue_broker(keyring, site, [host], port, now=now)] if host else []
@@ -368,4 +314,4 @@ def _finish(
         print_missing(missing)
         if problem:
             click.echo(problem, err=True)
-    return output.EXIT_FAILED if problem or missing else 0
+    return exits.FAILED if problem or missing else 0

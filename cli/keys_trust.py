@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.options import (
     coordinator_optional,
     key_directory_option,
@@ -80,7 +80,7 @@ def print_missing(missing: Sequence[MissingSignatures]) -> None:
 
 def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> int:
     """Print the result of signing, and provision the identity directories if it is complete; return the exit code."""
-    code = output.EXIT_FAILED if missing else 0
+    code = exits.FAILED if missing else 0
     if not missing:
         provision_identities(keyring, owners, keyring.members)
     if as_json:
@@ -239,9 +239,7 @@ def rotate(
     paths = made if new_key else [str(place / f"{name}.key") for name in made]
     code = finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
     if not as_json and role not in OFFLINE:
-        print(
-            f"Copy {keyring.directory}/identities/ID/trust to the coordinator's identity directory before you publish."
-        )
+        print("Before you publish, copy the new key to trust/ in the coordinator's identity directory.")
     return code
 
 
@@ -306,7 +304,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         output.pairs(_plain(status))
     if missing := owners.missing():
         click.echo(f"The staged {missing[0].role} metadata lacks signatures. Next: fleetfed keys sign", err=True)
-    return output.EXIT_FAILED if missing else 0
+    return exits.FAILED if missing else 0
 
 
 @click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --config operator.toml --json"))
@@ -334,7 +332,7 @@ def status(operator: Path | None, directory: Path, as_json: bool) -> int:
         left = owners.offline_keys
         if left:
             print(f"{len(left)} offline keys are still in {owners.directory / 'offline'}. Give each key to its owner.")
-    return output.EXIT_FAILED if bad else 0
+    return exits.FAILED if bad else 0
 
 
 def _show(found: Sequence[RoleStatus]) -> None:

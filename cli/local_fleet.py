@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.options import reject_partitioning
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.privacy import Level
@@ -156,7 +156,7 @@ def run(fleet: Callable[[Screen], Coroutine[Any, Any, None]], directory: Path, *
         asyncio.run(fleet(Screen(sys.stderr if as_json else sys.stdout)))
     except (asyncio.CancelledError, KeyboardInterrupt):
         print(f"Interrupted. All processes have stopped. The logs are in {directory / 'logs'}", file=sys.stderr)
-        return output.EXIT_INTERRUPTED
+        return exits.INTERRUPTED
     return 0
 
 

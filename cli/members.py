@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
 from fleetfed.cli.options import key_directory_option, operator_of_fleet, operator_option
@@ -73,7 +73,7 @@ def move(names: tuple[str, ...], site: str, config: Path, as_json: bool) -> int:
         output.print_json({"moved": names, "site": site, "delivered": not problem, "detail": problem})
     else:
         print(f"Assigned {', '.join(names)} to the site {site}. {problem}".strip())
-    return output.EXIT_FAILED if problem else 0
+    return exits.FAILED if problem else 0
 
 
 @click.command(epilog=output.example("fleetfed revoke d-07", "fleetfed revoke g-north alice i-5e884898da"))
@@ -113,7 +113,7 @@ class Revocation:
     @property
     def exit_code(self) -> int:
         """0 only if the fleet has the lists, and no change of the trust metadata waits for signatures."""
-        return 0 if self.delivered and not self.missing else output.EXIT_FAILED
+        return 0 if self.delivered and not self.missing else exits.FAILED
 
     def show(self) -> None:
         """Print the result and the next steps."""

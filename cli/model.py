@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
@@ -256,7 +256,7 @@ def check(
         for note in found.notes:
             click.echo(f"Note: {note}")
         click.echo("The model can be built. A new device downloads the weights once and then receives small patches.")
-    return output.EXIT_CONFIG if found.problems else 0
+    return exits.CONFIG if found.problems else 0
 
 
 @model.command(

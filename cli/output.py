@@ -1,4 +1,4 @@
-"""Command output: tables, JSON and exit codes."""
+"""Command output: tables and JSON."""
 
 from __future__ import annotations
 
@@ -14,36 +14,12 @@ import click
 
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.cohorts import cohort_warnings
-from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Reply, to_table
-from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.messages import ShortSite
 from fleetfed.shared.wire.metric import Metric, Score
 
-EXIT_FAILED: Final = 1
-EXIT_CONFIG: Final = 2
-EXIT_STORAGE: Final = 3
-EXIT_NO_ANSWER: Final = 4
-EXIT_REJECTED: Final = 5
-EXIT_INTERRUPTED: Final = 130
-
 F = TypeVar("F", bound=Callable[..., Any])
-
-
-def classify(error: FleetFedError) -> tuple[str, int]:
-    """Return the label that ``--json`` prints for ``error``, and the exit code."""
-    match error:
-        case ConfigError():
-            return "config", EXIT_CONFIG
-        case StorageError():
-            return "storage", EXIT_STORAGE
-        case NoAnswerError():
-            return "no_answer", EXIT_NO_ANSWER
-        case RejectedError():
-            return error.label, EXIT_REJECTED
-        case _:
-            return "failed", EXIT_FAILED
 
 
 def example(*lines: str) -> str:

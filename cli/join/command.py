@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli import exits
 from fleetfed.cli.join import foreground, systemd
 from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.parser import VARIABLE, make_parser
@@ -18,16 +19,10 @@ from fleetfed.cli.join.unit import render_unit
 from fleetfed.shared import config
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import user_operator_file
-from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError
 from fleetfed.shared.system import console
 from fleetfed.shared.trust.invitation import PREFIX, Invitation, parse_invitation
 
-_ERRORS: Final = (
-    ((ConfigError, RemoteProtocolError), "config", 2),
-    ((StorageError,), "storage", 3),
-    ((NoAnswerError,), "no_answer", 4),
-    ((Exception,), "failed", 1),
-)
 _SHARED_HOST: Final = "Whoever controls a host with the coordinator and the hub or a gateway can read single updates"
 _Outcomes = dict[LocalService, tuple[bool | None, str]]
 """Whether each service is connected, or None if it was not started, and its problem."""
@@ -41,13 +36,10 @@ def main(arguments: Sequence[str]) -> int:
         return _check(options) if options.check else _join(options)
     except BrokenPipeError:
         raise
+    except RemoteProtocolError as error:
+        return exits.report(ConfigError(str(error)), as_json=options.json)
     except (FleetFedError, OSError) as error:
-        label, code = next((label, code) for kinds, label, code in _ERRORS if isinstance(error, kinds))
-        if options.json:
-            print(console.to_json({"error": label, "detail": str(error)}))
-        else:
-            console.print_error("fleetfed", error)
-        return code
+        return exits.report(error, as_json=options.json)
 
 
 def _check(options: argparse.Namespace) -> int:
@@ -93,7 +85,7 @@ def _join(options: argparse.Namespace) -> int:
 def _read_invitation(given: str) -> Invitation | None:
     if given == "-":
         return parse_invitation(sys.stdin.buffer.read().decode(errors="replace"))
-    if os.path.exists(given):
+    if os.path.exists(given) and not os.path.isdir(given):
         return parse_invitation(Path(given).read_text(errors="replace"))
     if given and PREFIX not in given:
         raise ConfigError(f"{given[:60]!r} is neither a file nor an invitation, which starts with {PREFIX!r}")

@@ -35,7 +35,7 @@ KINDS: Final = {
         "fleetfed.cli enroller run --dir {directory}",
     ),
     "broker": _Kind(
-        "broker.toml", "broker.service:BrokerServiceConfig", "gateway", (), "fleetfed.broker.service {file}"
+        "mosquitto.toml", "broker.service:BrokerServiceConfig", "gateway", (), "fleetfed.broker.service {file}"
     ),
     "coordinator": _Kind(
         "coordinator.toml",

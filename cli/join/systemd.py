@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,8 @@ from fleetfed.shared.trust.invitation import Invitation
 
 _UNITS: Final = Path("/etc/systemd/system")
 _IMAGE: Final = Path("/etc/fleetfed")
+_LINKS: Final = Path("/var/lib/fleetfed")
+"""Where applications look for the released models."""
 _SETTLE: Final = 10.0
 """Seconds for which a connected service may still wait for the fleet's retained messages."""
 _STEADY: Final = 3.0
@@ -64,6 +67,8 @@ def start(service: LocalService, settings: Table) -> bool:
         _run("useradd", "--system", "--user-group", "--home-dir", str(directory), "--shell", "/usr/sbin/nologin", name)
     if not directory.stat().st_uid:
         _run("chown", "-R", "-h", f"{name}:", str(directory))
+    if service.name == "device":
+        _link_releases(directory / settings["state"])
     record = service.record()
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
     digest = hashlib.sha256(f"{record} {to_toml(settings)}".encode()).hexdigest()[:16]
@@ -76,6 +81,15 @@ def start(service: LocalService, settings: Table) -> bool:
     _run("systemctl", "enable", name)
     _run("systemctl", "start", "--no-block", name)
     return changed
+
+
+def _link_releases(state: Path) -> None:
+    if not _LINKS.exists():
+        _LINKS.mkdir()
+        _LINKS.chmod(0o755)
+    for name in ("release", "tasks"):
+        with suppress(FileExistsError):
+            (_LINKS / name).symlink_to(state / name)
 
 
 def wait(service: LocalService, seconds: float) -> tuple[bool, str]:

@@ -9,8 +9,8 @@ import pytest
 from fleetfed_testing.local_report import small_report
 
 from fleetfed.cli import app, local_fleet
+from fleetfed.cli.exits import INTERRUPTED
 from fleetfed.cli.local_fleet import summary
-from fleetfed.cli.output import EXIT_INTERRUPTED
 from fleetfed.sdk.local.display import Screen
 
 
@@ -37,7 +37,7 @@ def test_an_interrupted_fleet_names_its_logs_and_keeps_json_output_clean(capsys:
         screen.say("starting")
         raise asyncio.CancelledError
 
-    assert local_fleet.run(interrupted, Path("runs/demo"), as_json=True) == EXIT_INTERRUPTED
+    assert local_fleet.run(interrupted, Path("runs/demo"), as_json=True) == INTERRUPTED
     printed = capsys.readouterr()
     assert printed.out == ""
     assert "starting" in printed.err

@@ -15,7 +15,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli import local_fleet
 from fleetfed.cli.app import run
-from fleetfed.cli.output import EXIT_INTERRUPTED
+from fleetfed.cli.exits import INTERRUPTED
 from fleetfed.device import CurrentModel
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.data.datasets import digits
@@ -88,7 +88,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     assert json.loads((attic / "state" / "status.json").read_text())["release"]["version"] == 3
 
     (attic / "data.npz").unlink()
-    assert run(["quickstart", "--rounds", "1"]) == EXIT_INTERRUPTED
+    assert run(["quickstart", "--rounds", "1"]) == INTERRUPTED
     assert "attic is not ready: " in screen.said.getvalue()
     assert "of the 3 devices that secure aggregation needs" in screen.said.getvalue()
 

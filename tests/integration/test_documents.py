@@ -81,7 +81,7 @@ def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_pa
         reader.stop("north")
         type_line(reader, "fleetfed join --dir north --run")
         ports = (
-            config.read(tmp_path / "hub" / each)["port"] for each in ("enroller/enroll.toml", "broker/broker.toml")
+            config.read(tmp_path / "hub" / each)["port"] for each in ("enroller/enroll.toml", "broker/mosquitto.toml")
         )
         type_line(reader, "fleetfed invite hub --hub 127.0.0.1 --port {} --broker-port {} --out third".format(*ports))
         type_line(reader, "fleetfed join third --dir hub")

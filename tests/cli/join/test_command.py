@@ -17,6 +17,7 @@ from fleetfed.shared import config
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
+from fleetfed.shared.wire.enrollment import IMAGE_PREFIX
 
 
 def contents(directory: str) -> dict[Path, bytes]:
@@ -39,6 +40,14 @@ def test_one_invitation_admits_devices_from_a_line_a_file_stdin_and_the_environm
     assert settings.data.path == Path("examples.npz").absolute()
 
 
+@pytest.mark.slow
+def test_twenty_identical_boards_behind_one_address_become_twenty_members(hub: JoinedHub) -> None:
+    # Without serial numbers, boards from one image have the same hardware name.
+    line = f"join {hub.invite('--count 20')} --hardware {IMAGE_PREFIX}same --dir board"
+    assert len({hub.run(f"{line}{number}")["services"][0]["id"] for number in range(20)}) == 20
+    assert "is used up (20 of 20)" in hub.fails(line)
+
+
 def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: JoinedHub) -> None:
     used, revoked, good = hub.invite(), hub.run("invite device"), parse_invitation(hub.invite())
     hub.run(f"join {used} --dir first")
@@ -52,6 +61,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
         replace(good, token=old.text).to_text(): "has expired",
         good.to_text()[:-9]: "truncated",
         "ff1.": "truncated",
+        "hub": "neither a file nor an invitation",
         "missing.invitation": "neither a file nor an invitation",
         replace(good, ca=bytes(16)).to_text(): "belongs to another fleet",
         replace(good, root=bytes(16)).to_text(): "another CA or root",

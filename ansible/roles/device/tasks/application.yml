@@ -6,11 +6,6 @@
     append: true
   loop: "{{ device_readers }}"
 
-- name: Link to the released models
-  ansible.builtin.shell:
-    cmd: install -d /var/lib/fleetfed && ln -sfv {{ device_home }}/state/release {{ device_home }}/state/tasks /var/lib/fleetfed
-    creates: /var/lib/fleetfed/tasks
-
 - name: Write the units that notify an application of releases
   ansible.builtin.template:
     src: "{{ item }}.j2"

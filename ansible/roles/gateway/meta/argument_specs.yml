@@ -18,7 +18,7 @@ argument_specs:
         description: Settings for C(gateway.toml).
       gateway_broker_settings:
         type: dict
-        description: Settings for C(broker.toml).
+        description: Settings for C(mosquitto.toml).
       gateway_metrics:
         type: str
         description: The metrics address, such as C(0.0.0.0:9465). It has no TLS or password.

@@ -26,7 +26,7 @@ argument_specs:
         description: Settings for C(enroll.toml).
       hub_broker_settings:
         type: dict
-        description: Settings for C(broker.toml).
+        description: Settings for C(mosquitto.toml).
       hub_metrics:
         type: str
         description: The metrics address, such as C(0.0.0.0:9467). It has no TLS or password.

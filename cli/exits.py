@@ -1,0 +1,41 @@
+"""Exit codes, and how a command reports a failure. `fleetfed join` uses them too, so they need no library."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.control.errors import NoAnswerError, RejectedError
+from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
+from fleetfed.shared.system import console
+from fleetfed.shared.system.fatal import disk_remedy
+
+FAILED: Final = 1
+CONFIG: Final = 2
+STORAGE: Final = 3
+NO_ANSWER: Final = 4
+REJECTED: Final = 5
+INTERRUPTED: Final = 130
+
+
+def report(error: FleetFedError | OSError, *, as_json: bool) -> int:
+    """Print an error without a traceback; return the exit code."""
+    label, code, detail = "failed", FAILED, str(error)
+    match error:
+        case ConfigError():
+            label, code = "config", CONFIG
+        case StorageError():
+            label, code = "storage", STORAGE
+        case NoAnswerError():
+            label, code = "no_answer", NO_ANSWER
+        case RejectedError():
+            label, code = error.label, REJECTED
+        case OSError() if remedy := disk_remedy(error, Path()):
+            label, code, detail = "storage", STORAGE, f"{error.filename or '.'}: {remedy}"
+        case OSError():
+            label = "os_error"
+    if as_json:
+        print(console.to_json({"error": label, "detail": detail}, indent=2), flush=True)
+    else:
+        console.print_error("fleetfed", detail)
+    return code

@@ -1,0 +1,81 @@
+"""The options that describe a hub and a coordinator, for `fleetfed init` and `fleetfed invite`."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+import click
+
+from fleetfed.cli.options import combined
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.mqtt.config import split_address
+from fleetfed.shared.node.hub_client import PORT
+
+BROKER_PORT: Final = 8883
+FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
+_PORT: Final = click.IntRange(1, 65535)
+
+
+def host_name(text: str) -> str:
+    """Return a host name or an IP address; raise `click.BadParameter` for anything else."""
+    if re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", text, re.ASCII):
+        return text
+    try:
+        return str(ipaddress.ip_address(text))
+    except ValueError:
+        raise click.BadParameter(f"{text!r}: expected a host name or an IP address, without a port") from None
+
+
+hub_options = combined(
+    click.option(
+        "--hub",
+        "hosts",
+        type=host_name,
+        multiple=True,
+        required=True,
+        metavar="HOST",
+        help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
+    ),
+    click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
+    click.option("--broker-port", type=_PORT, default=BROKER_PORT, show_default=True, help="Port of the broker."),
+    click.option("--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."),
+)
+coordinator_options = combined(
+    click.option(
+        "--model", required=True, help="First model: a .keras or .tflite file, or a built-in one like digits."
+    ),
+    click.option("--validation", type=FILE, help="Examples on which the coordinator evaluates every version."),
+)
+
+
+def broker_address(text: str, port: int) -> tuple[str, int]:
+    """Parse ``HOST[:PORT]``, which may be empty."""
+    host, port = split_address(text, port) if text else ("", port)
+    return host and host_name(host), port
+
+
+def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
+    """Return a coordinator's files by name, the model first.
+
+    Raises:
+        ConfigError: The model cannot be read or built.
+    """
+    from fleetfed.sdk.models import as_run
+
+    run = as_run(model)
+    files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
+    return files | ({f"validation{''.join(validation.suffixes)}": validation.read_bytes()} if validation else {})
+
+
+def require_new(path: Path, option: str) -> Path:
+    """Return ``path``; raise `ConfigError` if it exists or cannot be created."""
+    if path.exists():
+        raise ConfigError(f"{path} already exists, and is never overwritten. Choose a different {option}")
+    parent = next(each for each in path.absolute().parents if each.exists())
+    if not parent.is_dir() or not os.access(parent, os.W_OK):
+        raise ConfigError(f"cannot write to {parent}. Choose a different {option}")
+    return path
