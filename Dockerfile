@@ -27,7 +27,7 @@ COPY deploy/requirements /requirements
 FROM runtime AS code
 COPY . /src
 RUN sh /requirements/assemble wheel \
- && join="cli/__init__.py cli/__main__.py cli/join" \
+ && join="cli/__init__.py cli/__main__.py cli/exits.py cli/join" \
  && sh /requirements/assemble code gateway $join broker gateway shared \
  && sh /requirements/assemble code device $join device shared \
  && sh /requirements/assemble code coordinator broker cli cloud_coordinator gateway models sdk shared

@@ -125,7 +125,7 @@ def test_each_step_of_offline_signing_names_the_next(keys: Path, capsys: pytest.
 def test_only_a_new_online_key_must_be_copied_to_the_coordinator(
     keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert "to the coordinator's identity directory" in printed(capsys, "rotate", "snapshot", "--dir", keys)
+    assert "trust/ in the coordinator's identity directory" in printed(capsys, "rotate", "snapshot", "--dir", keys)
     text = printed(capsys, "rotate", "targets", "--replace", "targets-1", "--dir", keys)
     assert "Fully signed" in text
     assert "identity directory" not in text
