@@ -49,9 +49,9 @@ from fleetfed.cloud_coordinator.coordinator.control.handler import CommandHandle
 method = sys.argv.pop(1)
 change = CommandHandler._change
 
-async def change_and_die(self, *arguments):
-    setattr(self, method, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
-    await change(self, *arguments)
+async def change_and_die(self, call, command):
+    setattr(self if method == "_store" else type(call), method, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    await change(self, call, command)
 
 CommandHandler._change = change_and_die
 main()
@@ -147,7 +147,7 @@ async def test_neither_an_operator_nor_a_device_takes_over_another_members_sessi
                 await anext(victims[slot].messages)
 
 
-@pytest.mark.parametrize("dies_at", ["_store", "_send"], ids=["before the commit", "after the commit"])
+@pytest.mark.parametrize("dies_at", ["_store", "send"], ids=["before the commit", "after the commit"])
 async def test_a_request_survives_a_coordinator_that_is_killed_while_it_handles_it(
     fleet: LocalFleet, tmp_path: Path, dies_at: str
 ) -> None:
@@ -156,7 +156,7 @@ async def test_a_request_survives_a_coordinator_that_is_killed_while_it_handles_
     dying = await asyncio.create_subprocess_exec(sys.executable, "-P", "-c", DYING, *arguments)
     await fleet.ask(Command.ROUND_STATUS)
     asked = asyncio.create_task(fleet.publish(write_model(tmp_path / "next", 2)))
-    assert await dying.wait() == -signal.SIGKILL
+    assert await asyncio.wait_for(dying.wait(), PATIENCE) == -signal.SIGKILL
     assert not asked.done()
     await fleet.start_again(COORDINATOR)
     assert (await asked)["version"] == 2
