@@ -120,6 +120,8 @@ async def run(
         await _kill_at_random(fleet, report, seconds=seconds, pause=pause, rng=random.Random(seed), say=say)
         for task, own in rows.items():
             await task.connect()
+            # On a slow machine, a short run of kills can end before the first round does.
+            await task.until(lambda status: status.version > 1)
             await task.ask(Command.ROUND_PAUSE)
             await task.until(lambda status: status.state not in ("collecting", "stepping", "opening"))
             await _all_told(own)
