@@ -27,6 +27,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from enum import EnumType
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -395,12 +396,21 @@ class _Unpickler(pickle.Unpickler):
     """Builds results and errors only, so that no reply runs or imports other code in the process that has the keys."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):
+            return _enum_member
         package, found = module.partition(".")[0], getattr(sys.modules.get(module), name, None)
         is_error = isinstance(found, type) and issubclass(found, FleetFedError | MemoryError)
         allowed = {"numpy": _NUMPY_NAMES, "fleetfed": _RESULT_NAMES}.get(package, frozenset())
         if found is None or not (is_error or name in allowed):
             raise pickle.UnpicklingError(f"{module}.{name} is not allowed")
         return found
+
+
+def _enum_member(kind: object, name: str) -> object:
+    """Replace `getattr`, with which early releases of Python 3.11, such as Debian 12's, pickle enums."""
+    if not isinstance(kind, EnumType) or name not in kind.__members__:
+        raise pickle.UnpicklingError("builtins.getattr is not allowed")
+    return kind.__members__[name]
 
 
 def _unpickle(data: bytes) -> Heartbeat | Returned | Raised:

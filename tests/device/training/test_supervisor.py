@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import sys
 import time
@@ -22,11 +23,12 @@ from fleetfed.device import config, worker
 from fleetfed.device.cli import main
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training import supervisor
-from fleetfed.device.training.child import Heartbeat, UserCodeError
+from fleetfed.device.training.child import Heartbeat, Raised, UserCodeError
 from fleetfed.device.training.supervisor import ProcessFailedError, ProcessSlot, TrainerProcess, _Watch
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError
 from fleetfed.device.training.work import CheckData, Train
 from fleetfed.shared import clock
+from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Outcome
 
 SENSOR = """
@@ -281,3 +283,13 @@ def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_p
         waiting.result()
         # The time was up when the wait began. The wait, which lasted five polls, was added to it.
         assert float((quick / "until").read_text()) > began + 0.2
+
+
+@pytest.mark.parametrize(("attribute", "expected"), [("", DataError), ("__init__", UserCodeError)])
+def test_reply_may_use_getattr_only_for_an_enum_member_as_debian_12_does(
+    monkeypatch: pytest.MonkeyPatch, attribute: str, expected: type[Exception]
+) -> None:
+    monkeypatch.setattr(DataProblem, "__reduce_ex__", lambda self, _: (getattr, (DataProblem, attribute or self.name)))
+    reply = supervisor._unpickle(pickle.dumps(Raised(DataError(next(iter(DataProblem)), "no such file"))))
+    assert isinstance(reply, Raised)
+    assert type(reply.error) is expected
