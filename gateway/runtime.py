@@ -546,7 +546,7 @@ class Gateway(Service):
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
         if self.trust.status(self.clock())["stale"]:
-            return "the trust metadata has expired or has not arrived from the coordinator, so every plan is rejected"
+            return "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
         if self.certificate.serial in self._verifier.revocations.serials:
             return "this gateway's own certificate was revoked: issue a new identity"
         return ""

@@ -108,6 +108,8 @@ def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
         now = time.monotonic()
         since = min(since, now) if is_connected else math.inf
         if now >= min(deadline, since + (_SETTLE if problem else _STEADY)):
+            if not is_connected:
+                problem = f"{problem or 'it is still starting'}. It keeps trying; see `sudo fleetfed join --check`"
             return is_connected, problem
         time.sleep(1)
 

@@ -109,6 +109,10 @@ def _explain_tls(config: ConnectionConfig, error: ssl.SSLError) -> str:
         return f"{broker} does not speak TLS; check [broker] port"
     if not config.client_certificate:
         return f"{broker} aborted the TLS handshake ({words}); it may need [broker] client_certificate = true"
+    if "certificate revoked" in words:
+        return (
+            f"{broker} rejected the certificate of {config.client_id}: {words}. Ask the operator for a new invitation"
+        )
     return (
         f"{broker} rejected the certificate of {config.client_id}: {words}. The certificate may have been revoked. "
         "Otherwise, check that the broker belongs to this fleet, that its revocation list has not expired and that "
