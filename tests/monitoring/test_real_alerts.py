@@ -75,7 +75,8 @@ async def test_healthy_fleet_fires_no_alerts(tmp_path: Path) -> None:
             assert {rule["name"] for rule in found} == {rule["alert"] for group in shipped for rule in group["rules"]}
             assert [rule for rule in found if rule["health"] != "ok" or rule.get("lastError")] == []
             selectors = {selector for rule in found for selector in _SELECTOR.findall(rule["query"])}
-            assert {each for each in selectors if not prometheus.shows(each)} == set()
+            # This Prometheus scrapes no device.
+            assert {each for each in selectors if not prometheus.shows(each)} == {'fleetfed_build_info{role="device"}'}
 
 
 async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: Path) -> None:
