@@ -112,6 +112,9 @@ class DeviceListing:
             if self._members.state(MemberKind.GATEWAY, name) is not None
         }
         for name, each in below.items():
+            if self._members.is_too_old(name):
+                # Operators see only the direct gateways, so this one's devices report it.
+                each = replace(each, devices=tuple(replace(row, problem="gateway_too_old") for row in each.devices))
             away = self._members.state(MemberKind.GATEWAY, name) not in INVITED
             devices += (replace(device, state=MemberState.LOST) for device in each.devices) if away else each.devices
         many = len(devices) > limits.MAX_LISTED

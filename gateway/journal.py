@@ -59,9 +59,12 @@ Rows = list[Statement]
 
 # SQLite copies the pages of a statement that could fail halfway to a temporary file. OR ROLLBACK avoids that.
 # A DELETE without WHERE rewrites the pages of a table even if it is empty.
-_FACT: Final = "INSERT OR REPLACE INTO facts VALUES (?, ?)"
+_FACT: Final = "INSERT OR REPLACE INTO facts (name, value) VALUES (?, ?)"
 _ERASE: Final = "DELETE FROM secrets WHERE 1"
-_UPDATE: Final = "INSERT OR ROLLBACK INTO updates VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+_UPDATE: Final = (
+    "INSERT OR ROLLBACK INTO updates (message_id, device, serial, hash, header, body, receipt, owner) "
+    "VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+)
 _ANOTHER: Final = ", (?, ?, ?, ?, ?, ?, ?, ?)"
 _TOGETHER: Final = (32, 8, 2)
 """Numbers of updates that one statement stores; few, so that SQLite prepares each statement once."""
@@ -77,7 +80,7 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
         (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, (_COUNTED + parse_header(split_fraction(event.raw)[0]).fields.sender.hex(), str(event.round).encode())),
-        *([("INSERT INTO secrets VALUES (?)", (secrets,))] if secrets else []),
+        *([("INSERT INTO secrets (value) VALUES (?)", (secrets,))] if secrets else []),
         *([(_FACT, ("cosign", cosign))] if cosign else []),
         *([(_FACT, ("quarantine", encode_quarantine(event.quarantined)))] if event.quarantined else []),
     ]
@@ -91,7 +94,7 @@ def update_rows(event: ev.UpdateArrived, receipt: bytes) -> Rows:
 
 def decline_rows(event: ev.DeclineArrived) -> Rows:
     """Return rows for a device that declined."""
-    return [("INSERT OR REPLACE INTO declines VALUES (?, ?)", (event.member, event.reason))]
+    return [("INSERT OR REPLACE INTO declines (device, reason) VALUES (?, ?)", (event.member, event.reason))]
 
 
 def child_proposal_rows(event: ev.ChildProposalArrived, receipt: bytes) -> Rows:

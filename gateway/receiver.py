@@ -23,6 +23,7 @@ from fleetfed.shared.node.reassembler import (
     RepeatedMessage,
 )
 from fleetfed.shared.node.site import SiteServer
+from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import PendingBroadcasts
@@ -101,6 +102,7 @@ class GatewayReceiver:
         on_trust_metadata: called with a bundle of trust metadata; returns whether it is new.
         on_telemetry: called with the id of a device and its telemetry, not yet decoded.
         on_receipt: called with the header hash that a receipt from above names, and when it was signed.
+        unknown: records the fields for which this gateway is too old.
     """
 
     def __init__(
@@ -123,7 +125,9 @@ class GatewayReceiver:
         on_receipt: Callable[[bytes, int], None] = lambda _header, _at: None,
         on_trust_metadata: Callable[[bytes], bool] = lambda _: False,
         on_telemetry: Callable[[str, bytes], None] = lambda _device, _payload: None,
+        unknown: UnknownFields | None = None,
     ) -> None:
+        self._unknown = unknown or UnknownFields(verifier)
         self._on_telemetry = on_telemetry
         self._on_trust_metadata = on_trust_metadata
         self._waiting_broadcasts = PendingBroadcasts()
@@ -184,7 +188,7 @@ class GatewayReceiver:
                     self._receive_from_member(where, payload, live=live)
             elif where.site == self._upstream.site:
                 if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
-                    with self._waiting_broadcasts.defer_if_premature(topic, payload):
+                    with self._waiting_broadcasts.defer_if_premature(topic, payload), self._unknown.reading(where.what):
                         self._receive_from_upstream(where, payload, live=live)
                 else:
                     self._receive_from_upstream(where, payload, live=live)
@@ -489,8 +493,9 @@ class GatewayReceiver:
                     self._on_revocations(payload)
                     self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.TRUST) if payload:
-                if self._on_trust_metadata(payload):
-                    self._waiting_broadcasts.prerequisite_arrived()
+                with self._unknown.reading(Broadcast.TRUST):
+                    if self._on_trust_metadata(payload):
+                        self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
                 self._node(read_presence(payload), live=live)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
@@ -507,6 +512,8 @@ class GatewayReceiver:
             self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=header.fields.sender))
             return
         plan, header, _ = self._open(signed, Plan, MessageKind.PLAN)
+        self._unknown.in_plan = ""
+        self._unknown.require(Broadcast.TRUST, Broadcast.REVOKED)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
         if not is_quarantine_of(plan, self._quarantine):

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.events import ModelServed
 from fleetfed.shared.clock import steady_ms
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.download import WINDOW
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
@@ -84,6 +84,7 @@ class Relay:
         upstream, site: their topics.
         request_chunks: publishes a `Need` to the tier above.
         on_served: called once a manifest, its model card and its patches are published.
+        on_too_old: called with a field of the latest card that this version must understand and does not.
         is_coordinator: returns whether a key is still a coordinator's. The version of a manifest that another key
             signed is not a lower limit for the next one.
         window: maximum number of chunks that are subscribed to at a time.
@@ -103,10 +104,12 @@ class Relay:
         site: SiteTopics,
         request_chunks: Callable[[Need], Awaitable[None]],
         on_served: Callable[[ModelServed], None],
+        on_too_old: Callable[[str], None] = lambda _: None,
         is_coordinator: Callable[[KeyId], bool] = lambda _: True,
         window: int = WINDOW,
     ) -> None:
         self._is_coordinator = is_coordinator
+        self._on_too_old = on_too_old
         self._directory = directory
         self._bulletin = bulletin
         self._blobs = BlobStore(directory / "blobs")
@@ -226,6 +229,8 @@ class Relay:
                 _log.debug("the model relay waits for a connection")
             except (RemoteProtocolError, BrokerRejectedError) as error:
                 _log.warning("could not relay the model: %s", error)
+                if isinstance(error, TooOldError):
+                    self._on_too_old(error.unknown)
             except OSError as error:
                 raise StorageError(f"{self._directory}: {error}") from error
 

@@ -32,7 +32,7 @@ from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
 from fleetfed.shared.clock import steady_ms, unix_ms
-from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
@@ -49,6 +49,7 @@ from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.node.service import Service
 from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
+from fleetfed.shared.node.unknown_fields import CARD, UnknownFields
 from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_atomic
@@ -128,7 +129,8 @@ class Gateway(Service):
         self.clock = FleetClock(certificate, own=unix_ms, steady=steady_ms, last=self.trust.issued)
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
-        self._presence = OwnPresence(certificate, self.clock, software=self.software)
+        self._unknown, self._announced_unknown = UnknownFields(self._verifier), ("", "")
+        self._presence = OwnPresence(certificate, self.clock, software=self.software, unknown=self._unknown)
         self._presence.tasks = self.task_names
         self._signer = identity.signer(sequence=SequenceFile(state / "sequence"), randomness=secrets.token_bytes)
         self._disk_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-journal")
@@ -184,7 +186,8 @@ class Gateway(Service):
             upstream=self.upstream,
             site=self.site,
             request_chunks=self._request_chunks,
-            on_served=self._handle,
+            on_served=self._on_served,
+            on_too_old=self._on_unknown_card,
             is_coordinator=self._verifier.is_coordinator,
         )
         self._held = HeldMessages(
@@ -210,6 +213,7 @@ class Gateway(Service):
             on_upstream_restart=self._on_upstream_restart,
             clock=self.clock,
             on_receipt=lambda header, at: self._clock_answered.set() if self.clock.apply_receipt(header, at) else None,
+            unknown=self._unknown,
             on_trust_metadata=self._on_trust_metadata,
             # Telemetry is only read by monitoring.
             on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
@@ -342,7 +346,11 @@ class Gateway(Service):
         """Notify the site and the tier above that this gateway is stopping."""
         self._roster.save(self.clock(), is_last=True)
         self._bulletin.flush()
-        gone = self._presence.say(self.last_state)
+        state = self.last_state
+        if state is MemberState.DISCONNECTED and self.machine.workload(self.clock()) is Workload.BUSY:
+            # The open round waits for a lost gateway, so a restart costs none of the updates that it has accepted.
+            state = MemberState.LOST
+        gone = self._presence.say(state)
         if self._below is self._above:
             # The session's will, and so its goodbye, is for the tier above; the site needs its own.
             self._below.retain(self.site.broadcast(Broadcast.NODE), gone)
@@ -409,6 +417,9 @@ class Gateway(Service):
     def _announce_to_site(self) -> None:
         self._below.retain(self.site.broadcast(Broadcast.NODE), self._presence.say(MemberState.READY))
 
+    def _announce_upstream(self) -> None:
+        self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE), self._presence.ready)
+
     async def _on_site_lost(self, reason: str) -> None:
         self._await_reconnects()
         if self._below is self._above:
@@ -426,7 +437,7 @@ class Gateway(Service):
     async def _on_upstream_connected(self, session_present: bool) -> None:
         # A gateway is ready once it can serve its site, so that no round waits for one that cannot.
         await self._site_connected.wait()
-        self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE), self._presence.ready)
+        self._announce_upstream()
         self.relay.reconnected()
         self._handle(ev.UpstreamConnected())
         self.set_connected(True)
@@ -446,6 +457,7 @@ class Gateway(Service):
         if self.relay.is_fetching:
             self.record_activity()
         self.receiver.receive(topic, payload, live=not retained)
+        self._announce_unknown()
         if not self._identity.task:
             follow_tasks(self, self.config.state, self.receiver.node)
         if missing := self.receiver.take_missing():
@@ -455,10 +467,26 @@ class Gateway(Service):
         await self.writer.room()
         self._update_timer()
 
+    def _on_served(self, event: ev.ModelServed) -> None:
+        self._unknown.forget(CARD)
+        self._announce_unknown()
+        self._handle(event)
+
+    def _on_unknown_card(self, unknown: str) -> None:
+        self._unknown.record(CARD, unknown)
+        self._announce_unknown()
+
+    def _announce_unknown(self) -> None:
+        """Tell the tier above if this gateway has become too old, or is no longer."""
+        before, self._announced_unknown = self._announced_unknown, (self._unknown.blocking, self._unknown.reported)
+        if before != self._announced_unknown and self._above.connected and self._site_connected.is_set():
+            self._announce_upstream()
+            self.update_status()
+
     def _on_upstream_restart(self) -> None:
         """Repeat presence and messages, since the restarted node above may have missed them."""
         if self._above.connected and self._site_connected.is_set():
-            self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE), self._presence.ready)
+            self._announce_upstream()
             self._handle(ev.UpstreamConnected())
 
     async def _request_chunks(self, need: Need) -> None:
@@ -545,6 +573,8 @@ class Gateway(Service):
             return not_connected("the upstream broker", self._above.trouble.cause)
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
+        if self._unknown.reported:
+            return TooOldError(self._unknown.reported).detail
         if self.trust.status(self.clock())["stale"]:
             return "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
         if self.certificate.serial in self._verifier.revocations.serials:

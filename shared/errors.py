@@ -9,6 +9,7 @@
     ├── LocalProtocolError       we asked for something that the protocol forbids: a fault of ours
     │   └── IllegalTransitionError   a state machine met an event that its table does not allow
     ├── RemoteProtocolError      bytes from a peer break a rule; carries a `RejectReason`
+    │   └── TooOldError              they have a field that this version must understand, and does not
     └── StorageError             durable state is missing or corrupt
         └── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
 
@@ -20,6 +21,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
+
+from fleetfed.shared.version import VERSION
 
 
 class RejectReason(StrEnum):
@@ -34,7 +37,7 @@ class RejectReason(StrEnum):
     TOO_LARGE = "too_large"
     """The message exceeds the size limit for its kind, before or after decompression."""
     UNKNOWN_VERSION = "unknown_version"
-    """The message uses an unsupported format, because the sender runs a different version of FleetFed."""
+    """The message uses an unsupported format or field, because the sender runs a different version of FleetFed."""
     BAD_SIGNATURE = "bad_signature"
     """The signature is invalid."""
     BAD_CERTIFICATE = "bad_certificate"
@@ -214,6 +217,23 @@ class RemoteProtocolError(FleetFedError):
 
     def __str__(self) -> str:
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
+
+
+class TooOldError(RemoteProtocolError):
+    """A message or file from a newer version has a field or value that this version must understand, and does not.
+
+    Attributes:
+        unknown: its name, such as ``Plan.purpose.kind``, in at most 100 printable characters.
+    """
+
+    def __init__(self, unknown: str) -> None:
+        self.unknown = "".join(filter(str.isprintable, unknown[:100]))
+        detail = f"FleetFed {VERSION} is too old to understand {self.unknown}. Upgrade FleetFed on this machine"
+        super().__init__(RejectReason.UNKNOWN_VERSION, detail)
+
+    def __reduce__(self) -> tuple[type[TooOldError], tuple[str]]:
+        """Support pickling, by which the error leaves a child process."""
+        return type(self), (self.unknown,)
 
 
 class NotReadyError(FleetFedError):

@@ -17,7 +17,7 @@ import dataclasses
 import math
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum
 from functools import cache
@@ -33,6 +33,13 @@ OTHER_KEYS: Final = {"other_keys": True}
 """The metadata of a dataclass field that collects the entries for which there is no other field."""
 INTERNAL: Final = {"internal": True}
 """The metadata of a field that no table may set. Only tests give it another value than its default."""
+MUST_UNDERSTAND_KEY: Final = "must_understand"
+"""The entry of a table that lists the keys which no reader may ignore, like ``crit`` in RFC 7515."""
+
+
+def if_unknown(member: Enum) -> dict[str, Enum]:
+    """Return the metadata of an enum field that reads a newer version's value as ``member``."""
+    return {"if_unknown": member}
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +78,11 @@ class SchemaError(Exception):
 
 
 class UnknownKeyError(SchemaError):
-    """A table of settings has a key for which its dataclass has no field."""
+    """A table has a key that must not be ignored, and for which its dataclass has no field."""
+
+
+class UnknownValueError(SchemaError):
+    """A string is not one of the values of an enum or a tag."""
 
 
 def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
@@ -82,6 +93,7 @@ def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
         table: one entry for each field; those with a default may be missing.
         directory: the directory of the settings file that the table is from: relative paths are resolved from there,
             and unknown keys are rejected. None for a message, whose sender may be newer and send more fields.
+            Only those under `MUST_UNDERSTAND_KEY` are rejected then.
 
     Raises:
         SchemaError: a value does not fit.
@@ -150,7 +162,7 @@ def _union(options: list[Decoder], *, optional: bool) -> Decoder:
                 return decode(value)
             except SchemaError as error:
                 errors.append(error)
-        raise errors[0]
+        raise next((each for each in errors if isinstance(each, UnknownValueError)), errors[0])
 
     return first_that_fits
 
@@ -183,10 +195,25 @@ def _tagged(kinds: list[Any], directory: Path | None) -> Decoder:
 def _literal(values: tuple[str, ...]) -> Decoder:
     def literal(value: Any) -> Any:
         if value not in values:
-            raise SchemaError(f"{value!r:.40} is not one of: {', '.join(values)}")
+            raise _not_one_of(value, values)
         return values[values.index(value)]
 
     return literal
+
+
+def _not_one_of(value: Any, known: Collection[str]) -> SchemaError:
+    kind = UnknownValueError if type(value) is str else SchemaError
+    return kind(f"{value!r:.40} is not one of: {', '.join(known)}")
+
+
+def _with_fallback(decode: Decoder, member: Enum | None) -> Decoder:
+    def known_or_fallback(value: Any) -> Any:
+        try:
+            return decode(value)
+        except UnknownValueError:
+            return member
+
+    return decode if member is None else known_or_fallback
 
 
 def _array(decode: Decoder) -> Decoder:
@@ -224,7 +251,7 @@ def _record(cls: type, directory: Path | None) -> Decoder:
     hints = typing.get_type_hints(cls, include_extras=True)
     fields = {
         field.name: (
-            _decoder(hints[field.name], directory),
+            _with_fallback(_decoder(hints[field.name], directory), field.metadata.get("if_unknown")),
             field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING,
         )
         for field in dataclasses.fields(cls)
@@ -239,6 +266,10 @@ def _record(cls: type, directory: Path | None) -> Decoder:
             for key in value:
                 if key not in fields:
                     raise _unknown(key, list(fields))
+        elif MUST_UNDERSTAND_KEY in value:
+            for key in _array(_exact(str))(value[MUST_UNDERSTAND_KEY]):
+                if key not in fields:
+                    raise UnknownKeyError("this field needs a newer version of FleetFed", key)
         built = {others: {key: item for key, item in value.items() if key not in fields}} if others else {}
         for name, (decode, optional) in fields.items():
             if name in value:
@@ -270,7 +301,7 @@ def _member(cls: type[Enum]) -> Decoder:
         try:
             return cls(value)
         except ValueError:
-            raise SchemaError(f"{value!r:.40} is not one of: {', '.join(str(each.value) for each in cls)}") from None
+            raise _not_one_of(value, [str(each.value) for each in cls]) from None
 
     return member
 

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """Number of the formats of messages, trust metadata and state directories; programs work together if theirs is equal.
 
-``tests/vectors/formats.txt`` lists what it stands for. A change raises this number and the minor version.
+``tests/vectors/formats.txt`` lists what it stands for. Additions keep this number, and other changes raise it.
 """
 FIRST_FORMAT: Final = 1
 """The format of whatever does not state one."""
 OTHER_FORMAT: Final = "other_format"
 """The problem of a member whose program has another `FORMAT`, as a stable label."""
+TOO_OLD: Final = "too_old"
+"""The problem of a member that does not know a field which it must understand."""
 
 
 def software_version(role: str) -> str:

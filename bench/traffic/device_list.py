@@ -48,7 +48,7 @@ def measure(devices: int) -> tuple[int, int, int]:
         labels = {"class": rng.choice(("pi4", "pi5")), "line": str(rng.randrange(20))}
         since = START - rng.randrange(10**9)
         said = Presence(
-            state=MemberState.READY, session=1, since=since, software="fleetfed-device 0.3.0", labels=labels
+            state=MemberState.READY, session=1, since=since, software="fleetfed-device 0.4.0", labels=labels
         )
         members.take_presence(MemberKind.DEVICE, name, said, now=START)
     listing = DeviceListing("north", members)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import pkgutil
 import sys
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import extras, health
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.wire.codec import written_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +110,9 @@ class LocalService:
 
     def save_record(self, record: JoinRecord) -> None:
         """Replace the record."""
-        write_atomic(self.directory / "joined.json", json.dumps(asdict(record), indent=2).encode(), mode=0o600)
+        write_atomic(
+            self.directory / "joined.json", json.dumps(record, default=written_fields, indent=2).encode(), mode=0o600
+        )
 
     def validate(self, table: dict[str, Any]) -> Any:
         """Return the service's configuration object for a table of settings.

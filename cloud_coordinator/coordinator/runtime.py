@@ -15,6 +15,7 @@ import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any, Final, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -23,6 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.control.json_feed import JsonFeed
 from fleetfed.cloud_coordinator.coordinator.control.json_requests import JsonRequests
 from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import back_up_before_migration
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
@@ -176,7 +178,9 @@ class Runtime(Service):
         if database and database.exists() and not database.stat().st_size and any((config.state / "blobs").iterdir()):
             # SQLite treats an empty file as a new database.
             raise CorruptStateError("the file is empty", database)
-        self._store = CoordinatorStore(config.database_url, blobs)
+        # The default task starts first, and its backup includes the others.
+        back_up = None if task else partial(back_up_before_migration, config, identity, now=self._clock())
+        self._store = CoordinatorStore(config.database_url, blobs, back_up=back_up)
         try:
             self.task_names = task_names(self._store, config.tasks)
             self._shared = shared = shared or SharedByTasks(

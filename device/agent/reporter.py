@@ -15,6 +15,7 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.worker import TrainingWorker
 from fleetfed.shared.clock import processor_ms, steady_ms
+from fleetfed.shared.errors import TooOldError
 from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.system import health
 from fleetfed.shared.system.memory import peak_mb, resident_bytes
@@ -93,6 +94,8 @@ class Reporter:
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the gateway", self._trust.receiver.node):
             return mismatch
+        if unknown := self._trust.receiver.unknown.reported:
+            return TooOldError(unknown).detail
         node, task = self._trust.receiver.node, self._store.task
         if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
             return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"

@@ -57,6 +57,7 @@ from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.node.unknown_fields import CARD
 from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.system.on_demand import POLL, WAIT, IdleWatch, Workload
@@ -138,6 +139,7 @@ class DeviceRuntime:
             software=software,
             labels=config.labels,
             redact=lambda each: redact(each, self._disclosure.allowed),
+            unknown=self._receiver.unknown,
         )
         self._session = self._make_session()
         self._bulletin = BulletinReader(self._session, self._topics, store.messages())
@@ -514,9 +516,12 @@ class DeviceRuntime:
         # A plan may have waited for this model, and training takes priority over idle work.
         self._executor.handle(event)
         if isinstance(event, events.ModelInstalled):
+            self._receiver.unknown.forget(CARD)
             self._status.mark_changed()
             self._telemetry.report_soon()
             self._use_latest_model()
+        elif event.too_old:
+            self._receiver.unknown.record(CARD, event.too_old)
 
     def _use_latest_model(self) -> None:
         """Check whether the data fits the latest model, and whether there is another one for applications."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from fleetfed.device.incoming.plan_outline import read_outline
 from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.round.events import (
@@ -17,7 +18,8 @@ from fleetfed.device.round.events import (
     RoundEnded,
 )
 from fleetfed.device.storage.records import Answer
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
+from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_own_policy, policy_gaps, stricter_floor
 from fleetfed.shared.trust.verifier import Verifier
@@ -51,6 +53,7 @@ class DeviceReceiver:
         certificate: the device's certificate. Replace it after a renewal.
         own_policy: the limits of the device's owner, if any.
         node: the gateway's last presence; None before the first.
+        unknown: the fields for which this device is too old.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class DeviceReceiver:
         self.own_policy = own_policy
         self.certificate = certificate
         self.node: Presence | None = None
+        self.unknown = UnknownFields(verifier)
         self._node_serial = 0
         self._node_header: SignedHeader | None = None
         self._on_revocations = on_revocations
@@ -106,7 +110,7 @@ class DeviceReceiver:
             )
         if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
             try:
-                with self._waiting.defer_if_premature(topic, payload):
+                with self._waiting.defer_if_premature(topic, payload), self.unknown.reading(where.what):
                     event = self._verify(where, payload, now, retained=retained)
             except RemoteProtocolError as error:
                 if retained and error.reason is RejectReason.EXPIRED:
@@ -212,7 +216,8 @@ class DeviceReceiver:
                 # A bundle that is rejected, or holds nothing new, also ends the wait of plans for one.
                 self._trust_received = True
                 self._waiting.prerequisite_arrived()
-                self._on_trust_bundle(payload)
+                with self.unknown.reading(Broadcast.TRUST):
+                    self._on_trust_bundle(payload)
         return None
 
     def _receive_revoked(self, receipt: Receipt, payload: bytes) -> None:
@@ -227,15 +232,24 @@ class DeviceReceiver:
         if header.fields.kind is MessageKind.ROUND_END:
             end, _, _ = self._verifier.open(payload, RoundEnd, kind=MessageKind.ROUND_END, now=now)
             return RoundEnded(end)
-        plan, header, _ = self._verifier.open(payload, Plan, kind=MessageKind.PLAN, now=now)
+        verdict = None
+        try:
+            plan, _, _ = self._verifier.open(payload, Plan, kind=MessageKind.PLAN, now=now)
+            self.unknown.in_plan = ""
+        except TooOldError as error:
+            # A body is decoded only after its signature was verified.
+            plan, verdict = read_outline(payload), PlanVerdict(reason=error.reason, detail=error.detail)
+            self.unknown.in_plan = error.unknown
         if not plan.opened <= plan.deadline <= plan.expires:
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, f"the plan for round {plan.round} must satisfy `opened <= deadline <= expires`"
             )
         if fraction is not None:
-            plan = inviting(plan, min(fraction, site_limit(plan, header.hash, self.certificate.site)))
+            # A device may always decline, so the gateway's invitation needs no limit then.
+            limit = 1.0 if verdict else site_limit(plan, header.hash, self.certificate.site)
+            plan = inviting(plan, min(fraction, limit))
         signed = SignedPlan(plan, header.hash, header.fields.sender)
-        return PlanArrived(signed, self.check_plan(signed, now))
+        return PlanArrived(signed, verdict or self.check_plan(signed, now))
 
     def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:
         cosign, header, by = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
@@ -268,6 +282,7 @@ class DeviceReceiver:
             if self.is_revoked:
                 detail = f"the certificate of {self.certificate.id} is revoked. Issue a new identity for this device"
                 raise RemoteProtocolError(RejectReason.REVOKED, detail)
+            self.unknown.require(Broadcast.TRUST, Broadcast.REVOKED_SHORT, Broadcast.MODEL)
             self._verifier.check_plan(signed.plan, now=now)
             if own is not None:
                 check_own_policy(signed.plan, own)
@@ -276,7 +291,7 @@ class DeviceReceiver:
             signed.mode.secrecy.check_keys()
             return PlanVerdict(floor=floor)
         except RemoteProtocolError as error:
-            undecided = error.reason in RETRYABLE and not self._trust_received
+            undecided = (error.reason in RETRYABLE or isinstance(error, TooOldError)) and not self._trust_received
             return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
 
     def _check_node(self, certificate: Certificate, header: SignedHeader, what: str) -> None:

@@ -25,7 +25,7 @@ from fleetfed.device.link.sender import Sender
 from fleetfed.device.round.events import ModelInstalled, ModelUnavailable
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.mqtt.download import Download
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.blobs import check_ref, is_chunk
@@ -338,7 +338,8 @@ class ModelSync:
                 return self._continue(manifest, now)
         self._retry_at = now + self._pause
         self._pause = min(2 * self._pause, _LONGEST_PAUSE)
-        return ModelUnavailable(manifest.version, f"{error.reason}: {error.detail}"[:200])
+        too_old = error.unknown if isinstance(error, TooOldError) else ""
+        return ModelUnavailable(manifest.version, f"{error.reason}: {error.detail}"[:200], too_old)
 
     def on_chunk(self, event: ChunkArrived, now: int) -> ModelInstalled | ModelUnavailable | None:
         """Check and store a chunk."""

@@ -105,7 +105,7 @@ class Announcer:
     def goodbye(self, stop_as: StopAs) -> bytes:
         """Return the last presence of a device that shuts down cleanly."""
         # A device that could not take part keeps reporting that. Rounds would wait for it if it were sleeping.
-        if self._presence.problem or self._presence.resting:
+        if self._presence.content().problem:
             return self._presence.ready()
         return self._presence.say(_LAST_STATE[stop_as])
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from fleetfed.shared import schema
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.wire.codec import written_fields
 
 INTERVAL: Final = 5.0
 """Seconds between two reads of the file by an idle device. A busy one reads it before it handles each event."""
@@ -84,4 +85,4 @@ def _read(path: Path) -> _Decision:
 
 
 def _write(path: Path, decision: _Decision) -> None:
-    write_atomic(path, json.dumps(asdict(decision)).encode())
+    write_atomic(path, json.dumps(written_fields(decision)).encode())

@@ -99,10 +99,15 @@ class ModelInstalled:
 
 @dataclass(frozen=True, slots=True)
 class ModelUnavailable:
-    """This device cannot get a version for now; ``detail`` gives the reason."""
+    """This device cannot get a version for now; ``detail`` gives the reason.
+
+    Attributes:
+        too_old: the field of its card that this version must understand and does not, or empty.
+    """
 
     version: int
     detail: str
+    too_old: str = ""
 
 
 @dataclass(frozen=True, slots=True)

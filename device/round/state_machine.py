@@ -98,7 +98,7 @@ After a reconnect, or a restart of the gateway, the device asks at once; this in
 lost unnoticed. When a thousand devices answer at the same moment, a slow gateway needs ten seconds for their receipts:
 devices that repeated themselves earlier would double its work."""
 LONGEST_RESEND: Final = 300_000
-_TOO_OLD: Final = "too_old"
+_RESULT_EXPIRED: Final = "result_expired"
 """Reason of an accepted update whose result is unknown: the device was away for longer than results are kept."""
 _ROUND_UNKNOWN: Final = (RejectReason.EXPIRED, RejectReason.WRONG_ROUND, RejectReason.WRONG_PLAN)
 """Reasons given by a gateway that no longer knows the update's round: it may have accepted the update or not."""
@@ -305,6 +305,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _reason_to_decline(self, signed: SignedPlan) -> tuple[DeclineReason, str] | None:
         """Return the reason and detail with which a selected device must decline; None if it can take part."""
         verdict = self._verdict
+        if verdict.reason is RejectReason.UNKNOWN_VERSION:
+            return DeclineReason.TOO_OLD, verdict.detail
         if verdict.reason is not None:
             return DeclineReason.POLICY, f"{verdict.reason}: {verdict.detail}"
         missing = {k: v for k, v in signed.plan.eligibility.labels.items() if self._labels.get(k) != v}
@@ -369,7 +371,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             self.state = DeviceState.TRAINING
             return [Train(signed, model, self._training_time(plan, now))]
         if self._unavailable.version == plan.model_version:
-            return self._decline(signed, DeclineReason.NO_MODEL, self._unavailable.detail)
+            reason = DeclineReason.TOO_OLD if self._unavailable.too_old else DeclineReason.NO_MODEL
+            return self._decline(signed, reason, self._unavailable.detail)
         return []
 
     def _training_time(self, plan: Plan, now: int) -> int:
@@ -569,7 +572,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return None
             return _void(answer, reason) if reason else dataclasses.replace(answer, version=result.version)
         if len(rounds) == KEPT_ROUNDS and answer.round < rounds[0].round:
-            return dataclasses.replace(answer, reason=_TOO_OLD)
+            return dataclasses.replace(answer, reason=_RESULT_EXPIRED)
         return None
 
     # --- Time ---------------------------------------------------------------------------------------------------------

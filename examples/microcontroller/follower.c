@@ -22,8 +22,8 @@ enum {
   MAX_SUFFIX = sizeof "micro/0123456789abcdef0123456789abcdef/1048575"
 };
 
-/* Magic, format 3, kind micro_release, no flags. */
-static const uint8_t HEADER_START[] = {'F', 'F', 'M', '1', 3, 21, 0, 0};
+/* Magic, format 4, kind micro_release, no flags. */
+static const uint8_t HEADER_START[] = {'F', 'F', 'M', '1', 4, 21, 0, 0};
 /* Magic, version 1, role coordinator. */
 static const uint8_t CERTIFICATE_START[] = {'F', 'F', 'I', 'D', 1, 2};
 /* What precedes the signed bytes. The null character that ends each literal is not part of it. */

@@ -20,6 +20,7 @@ _LASTING: Final = frozenset(
     {
         DeclineReason.LABELS,
         DeclineReason.POLICY,
+        DeclineReason.TOO_OLD,
         DeclineReason.PRIVACY_BUDGET,
         DeclineReason.CANNOT_ANSWER,
     }

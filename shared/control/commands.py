@@ -21,6 +21,7 @@ from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.trust.expiry import MAX_EXPIRIES, Expiry
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
+from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.fields import Id
 from fleetfed.shared.wire.messages import Command, DataQuery
 from fleetfed.shared.wire.metric import Metric
@@ -41,8 +42,9 @@ class Operation(Generic[R]):
     command: ClassVar[Command]
 
     def arguments(self) -> Table:
-        """Return the arguments for a request, without those that are None."""
-        unset = {name for name, value in vars(self).items() if value is None}
+        """Return the arguments for a request, without those that are None and the unused sparse ones."""
+        written = written_fields(self)
+        unset = {name for name in vars(self) if written.get(name) is None}
         return {name: value for name, value in to_table(self).items() if name not in unset}
 
     @classmethod

@@ -6,7 +6,9 @@ import secrets
 from collections.abc import Callable, Mapping
 
 from fleetfed.shared.node.fleet_clock import FleetClock
+from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.version import TOO_OLD
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
 
@@ -20,6 +22,7 @@ class OwnPresence:
         software: name and version of its software.
         labels: the device's labels.
         redact: removes from each presence what the member may not reveal.
+        unknown: the fields for which the member is too old.
 
     Attributes:
         certificate: the current certificate. Replace it when it is renewed.
@@ -38,6 +41,7 @@ class OwnPresence:
         software: str,
         labels: Mapping[str, str] | None = None,
         redact: Callable[[Presence], Presence] = lambda each: each,
+        unknown: UnknownFields | None = None,
     ) -> None:
         self.certificate = certificate
         self.problem = ""
@@ -54,6 +58,7 @@ class OwnPresence:
         self.tasks: tuple[str, ...] = ()
         self._clock = clock
         self._redact = redact
+        self._unknown = unknown
         self._software = software[:100]
         self._labels = dict(labels or {})
         self._session = secrets.randbits(62)
@@ -66,8 +71,8 @@ class OwnPresence:
 
     def ready(self) -> bytes:
         """Return the presence of a connected member; a node whose clock differs answers this payload (`FleetClock`)."""
-        state = MemberState.NOT_READY if self.problem else MemberState.RESTING if self.resting else MemberState.READY
-        payload = self._encode(state, since=self._clock(), problem=self.problem or self.resting)
+        state = MemberState.NOT_READY if self._problem else MemberState.RESTING if self.resting else MemberState.READY
+        payload = self._encode(state, since=self._clock(), problem=self._problem or self.resting)
         self._clock.presence_sent(payload)
         return payload
 
@@ -77,7 +82,11 @@ class OwnPresence:
 
     def content(self) -> Presence:
         """Return a value that changes only with what others can read in the presence."""
-        return self._make(MemberState.READY, since=0, problem=self.problem or self.resting)
+        return self._make(MemberState.READY, since=0, problem=self._problem or self.resting)
+
+    @property
+    def _problem(self) -> str:
+        return TOO_OLD if self._unknown and self._unknown.blocking else self.problem
 
     def _encode(self, state: MemberState, *, since: int, problem: str = "") -> bytes:
         return codec.encode(self._make(state, since=since, problem=problem))
@@ -100,6 +109,7 @@ class OwnPresence:
             failure_round=self.failure_round,
             skipped=self.skipped if state is not MemberState.LOST else "",
             unusable=self.unusable if state is not MemberState.LOST else 0,
+            too_old=self._unknown.reported if self._unknown else "",
             work_time=self.work_time,
             transfer=self.transfer if connected else "",
             transfer_percent=self.transfer_percent if connected else 0,

@@ -1,19 +1,20 @@
 """Files that trust metadata references by hash. They are TOML so that signers can read them.
 
-``policy.toml`` is a `Policy`, ``authorities.toml`` the list of keys that may certify. An unknown key is rejected
-instead of ignored, because the owners intended it to have an effect.
+``policy.toml`` is a `Policy`, ``authorities.toml`` the list of keys that may certify. Every setting must be
+understood, because the owners intended it to have an effect.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import tomllib
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, TypeVar
 
 from fleetfed.shared import config
-from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.schema import Length
+from fleetfed.shared.errors import ConfigError, TooOldError
+from fleetfed.shared.schema import Length, UnknownKeyError, UnknownValueError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.trust.verifier import Authority
@@ -61,18 +62,50 @@ def build_policy(table: dict[str, Any], *, where: str) -> Policy:
     return dataclasses.replace(config.build(Policy, table, where=where), cards=cards, models=models)
 
 
-def parse_authorities(text: str, *, where: str = AUTHORITIES) -> tuple[Authority, ...]:
-    """Read who may certify whom.
+def parse_signed(build: Callable[..., T], text: str, *, where: str) -> tuple[T, str]:
+    """Read a signed file that a newer version may have written, with `build_policy` or `build_authorities`.
+
+    Returns:
+        What this version understands, and the name of a setting that it does not, or an empty string.
+
+    Raises:
+        ConfigError: the file is invalid.
+    """
+    table, unknown = _table(text, where), ""
+    while True:
+        try:
+            return build(table, where=where), unknown
+        except ConfigError as error:
+            cause = error.__cause__
+            if not isinstance(cause, UnknownKeyError | UnknownValueError):
+                raise
+            unknown = TooOldError(".".join((where.removesuffix(".toml"), *cause.path))).unknown
+            _remove(table, cause.path)
+
+
+def _remove(table: dict[str, Any], path: list[str]) -> None:
+    """Remove the innermost setting on a path of keys and list indices."""
+    node: Any = table
+    for step in path:
+        if isinstance(node, dict):
+            table, key = node, step
+        node = node[step if isinstance(node, dict) else int(step)]
+    del table[key]
+
+
+def build_authorities(table: dict[str, Any], *, where: str) -> tuple[Authority, ...]:
+    """Read who may certify whom from parsed TOML. A role that only newer versions know grants nothing here.
 
     Raises:
         ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
-    listed = config.build(_Authorities, _table(text, where), where=where).authority
+    listed = config.build(_Authorities, table, where=where).authority
     try:
         return tuple(
-            Authority(bytes.fromhex(each.key), frozenset(Role[role.upper()] for role in each.roles)) for each in listed
+            Authority(bytes.fromhex(each.key), frozenset(role for role in Role if role.name.lower() in each.roles))
+            for each in listed
         )
-    except (ValueError, KeyError) as error:
+    except ValueError as error:
         raise ConfigError(f"{where}: {error}") from error
 
 

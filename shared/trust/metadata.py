@@ -210,7 +210,7 @@ class TrustSet:
             if path not in bundle.files:
                 raise bad(f"{path} is missing")
             tuf.check_file(target, bundle.files[path], path)
-        policy, authorities = _parse_files({path: bundle.files[path] for path in targets.signed.targets})
+        policy, authorities, too_old = parse_files({path: bundle.files[path] for path in targets.signed.targets})
         parts: dict[str, _Part] = {
             Root.type: self._root,
             Targets.type: targets,
@@ -231,6 +231,7 @@ class TrustSet:
             expiries=expiries,
             expires=min(expiries.values()) if current is not None else 0,
             issued=issued,
+            too_old=too_old,
         )
 
 
@@ -273,14 +274,23 @@ def _issued(timestamp: Metadata[Timestamp]) -> int:
     return at if type(at) is int and 0 <= at <= tuf.millis(timestamp.signed.expires) else 0
 
 
-def _parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...]]:
+def parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...], str]:
+    """Return the `Trust` fields ``policy``, ``authorities`` and ``too_old`` from a bundle's files.
+
+    Raises:
+        RemoteProtocolError: `BAD_METADATA`.
+    """
+    authorities: tuple[Authority, ...] = ()
     try:
-        texts = {path: data.decode() for path, data in named.items() if path in (files.POLICY, files.AUTHORITIES)}
-        policy = files.parse_policy(texts[files.POLICY]) if files.POLICY in texts else Policy()
-        authorities = files.parse_authorities(texts[files.AUTHORITIES]) if files.AUTHORITIES in texts else ()
+        text = named.get(files.POLICY, b"").decode()
+        policy, too_old = files.parse_signed(files.build_policy, text, where=files.POLICY)
+        if files.AUTHORITIES in named:
+            text = named[files.AUTHORITIES].decode()
+            authorities, unknown = files.parse_signed(files.build_authorities, text, where=files.AUTHORITIES)
+            too_old = too_old or unknown
     except (ConfigError, UnicodeDecodeError) as error:
         raise bad(str(error)) from error
-    return policy, authorities
+    return policy, authorities, too_old
 
 
 def _directory(devices: Metadata[Targets], bundle: TrustBundle) -> Directory:

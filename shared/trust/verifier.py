@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import signature_is_good
@@ -89,6 +89,8 @@ class Trust:
         versions, expiries: each role's version, and its expiry in unix milliseconds.
         expires: when the first of them expires; 0 if this is not known to be current.
         issued: when the timestamp was signed.
+        too_old: a signed setting that this version does not know, or empty. The metadata is still accepted, so that
+            keys can be rotated and the earlier policy cannot return. No plan or model is accepted under it.
     """
 
     policy: Policy = field(default_factory=Policy)
@@ -99,6 +101,7 @@ class Trust:
     expiries: dict[str, int] = field(default_factory=dict)
     expires: int = 0
     issued: int = 0
+    too_old: str = ""
 
     def outdated(self) -> Trust:
         """Return a copy that is marked as no longer current."""
@@ -154,6 +157,11 @@ class Verifier:
     def authorities(self) -> frozenset[Authority]:
         """The keys whose certificates count."""
         return frozenset(self._authorities.values())
+
+    @property
+    def too_old(self) -> str:
+        """A setting in the trust metadata that this version does not know, or empty."""
+        return self._trust.too_old if self._trust else ""
 
     def is_revoked(self, serial: int) -> bool:
         """Return whether the current list revokes the certificate with this serial number."""
@@ -291,8 +299,10 @@ class Verifier:
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: `BELOW_POLICY` or `STALE_TRUST`.
+            RemoteProtocolError: `BELOW_POLICY` or `STALE_TRUST`, or a `TooOldError`.
         """
+        if self.too_old:
+            raise TooOldError(self.too_old)
         if self._trust is None or not self._trust.expires:
             raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
         own = now + self.expiry_lead()
@@ -314,8 +324,10 @@ class Verifier:
         """Reject a manifest that names a card which the policy does not allow, for training or as a release.
 
         Raises:
-            RemoteProtocolError: `BELOW_POLICY`.
+            RemoteProtocolError: `BELOW_POLICY`, or a `TooOldError`.
         """
+        if self.too_old:
+            raise TooOldError(self.too_old)
         for card in (manifest.card, *(release.card for release in manifest.releases)):
             if not self.policy.allows_card(card.digest):
                 detail = f"the policy does not allow the model card {card.digest.hex()}"

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.wire.topics import Broadcast
 
 RETRYABLE: Final = frozenset(
@@ -51,7 +51,8 @@ class PendingBroadcasts:
         try:
             yield
         except RemoteProtocolError as error:
-            if error.reason in RETRYABLE:
+            # The owners may withdraw a setting that this version does not know.
+            if error.reason in RETRYABLE or isinstance(error, TooOldError):
                 self.keep(topic, payload)
             self.rejected(topic, payload, error.reason)
             raise

@@ -3,7 +3,7 @@
 A message body is a msgpack map with one entry per dataclass field. `decode` either returns a value whose every field
 has the annotated type and lies inside its bounds (`fleetfed.shared.schema`), or raises `RemoteProtocolError`; nothing
 else. Entries that the dataclass does not know are ignored, so a newer peer may send more fields. A field with a default
-may be missing.
+may be missing. A field that is added after a release is either `SPARSE` or `MUST_UNDERSTAND`.
 """
 
 from __future__ import annotations
@@ -16,19 +16,16 @@ from typing import Any, Final, TypeVar
 import msgpack
 
 from fleetfed.shared import schema
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import SchemaError
 from fleetfed.shared.version import FIRST_FORMAT, other_format
 from fleetfed.shared.wire import limits
 
 T = TypeVar("T")
 SPARSE: Final = {"sparse": True}
-"""The metadata of a dataclass field that is not encoded while it has its default."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Formatted:
-    format: int = FIRST_FORMAT
+"""The metadata of a dataclass field that is not encoded while it has its default. Older versions ignore it."""
+MUST_UNDERSTAND: Final = {"sparse": True, "must_understand": True}
+"""Like `SPARSE`, but a version that does not know the field raises `TooOldError` instead of ignoring it."""
 
 
 def encode(value: Any) -> bytes:
@@ -49,7 +46,29 @@ def _field_names(cls: type) -> tuple[str, ...] | None:
 
 @cache
 def _sparse_defaults(cls: type) -> dict[str, Any]:
-    return {field.name: field.default for field in dataclasses.fields(cls) if field.metadata == SPARSE}
+    return {
+        field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        for field in dataclasses.fields(cls)
+        if field.metadata.get("sparse")
+    }
+
+
+@cache
+def _must_understand(cls: type) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(cls) if field.metadata == MUST_UNDERSTAND)
+
+
+def written_fields(record: Any) -> dict[str, Any]:
+    """Return a dataclass's values by name, without the sparse fields that have their defaults.
+
+    A reader that rejects every unknown key can thus read a newer version's table, until a new field is used.
+    """
+    kind: Any = type(record)
+    table = {name: getattr(record, name) for name in _field_names(kind) or ()}
+    for name, default in _sparse_defaults(kind).items():
+        if table[name] == default:
+            del table[name]
+    return table
 
 
 def _plain(value: Any) -> Any:
@@ -62,8 +81,11 @@ def _plain(value: Any) -> Any:
     names = _field_names(kind)
     if names is not None:
         if sparse := _sparse_defaults(kind):
-            names = tuple(name for name in names if name not in sparse or getattr(value, name) != sparse[name])
-        return {name: item if type(item := getattr(value, name)) in _ATOMS else _plain(item) for name in names}
+            names = tuple(written_fields(value))
+        table = {name: item if type(item := getattr(value, name)) in _ATOMS else _plain(item) for name in names}
+        if sparse and (required := [name for name in _must_understand(kind) if name in table]):
+            table[schema.MUST_UNDERSTAND_KEY] = required
+        return table
     if isinstance(value, Enum):
         return value.value
     return value
@@ -78,10 +100,13 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
         limit: bytes.
 
     Raises:
-        RemoteProtocolError: `TOO_LARGE`, `MALFORMED` or `OUT_OF_RANGE`.
+        RemoteProtocolError: `TOO_LARGE`, `MALFORMED` or `OUT_OF_RANGE`. It is a `TooOldError` for an unknown
+            must-understand field, and for an unknown value of an enum or a tag.
     """
     try:
         return schema.build(cls, unpack(data, limit=limit))
+    except (schema.UnknownKeyError, schema.UnknownValueError) as error:
+        raise TooOldError(".".join((cls.__name__, *error.path))) from error
     except SchemaError as error:
         error.path.insert(0, cls.__name__)
         reason = RejectReason.OUT_OF_RANGE if error.out_of_range else RejectReason.MALFORMED
@@ -94,7 +119,10 @@ def check_format(data: bytes | memoryview, *, what: str, expected: int, limit: i
     Raises:
         RemoteProtocolError: `UNKNOWN_VERSION`, with ``what`` in its detail; or as `decode`.
     """
-    found = decode(_Formatted, data, limit=limit).format
+    table = unpack(data, limit=limit)
+    found = table.get("format", FIRST_FORMAT) if type(table) is dict else None
+    if type(found) is not int:
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"{what} is invalid: expected a table with a format number")
     if found != expected:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, other_format(what, found, expected))
 

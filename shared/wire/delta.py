@@ -78,7 +78,9 @@ def encode_reply(message: bytes, accepted: Receipt | None = None) -> bytes:
     known = _reply_dictionary(parse_header(message))
     if accepted is None:
         return _REPLY + encode_delta(message, known)
-    return _acceptance(accepted) + encode_delta(message, known + codec.encode(accepted))
+    # An older device cannot predict fields that were added since.
+    predicted = Receipt(message_id=accepted.message_id, header=accepted.header)
+    return _acceptance(accepted) + encode_delta(message, known + codec.encode(predicted))
 
 
 def decode_reply(payload: bytes, earlier: SignedHeader | None, awaited: Iterable[Receipt] = ()) -> bytes | None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 
-from fleetfed.shared.schema import Length
+from fleetfed.shared.schema import Length, if_unknown
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id, Millis
@@ -59,7 +59,7 @@ class DeviceSummary(MemberStatus):
     labels: Labels = field(default_factory=dict)
     round: Count = 0
     version: Count = 0
-    outcome: DeviceOutcome = DeviceOutcome.NONE
+    outcome: DeviceOutcome = field(default=DeviceOutcome.NONE, metadata=if_unknown(DeviceOutcome.NONE))
     reason: Annotated[str, Length(0, 64)] = ""
 
 

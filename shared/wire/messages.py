@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.schema import Length, Range, if_unknown
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
@@ -521,7 +521,7 @@ class RoundEnd:
 
     round: Positive
     plan: Bytes32
-    outcome: Outcome
+    outcome: Outcome = field(metadata=if_unknown(Outcome.ANSWERED))
     reason: Text = ""
     version: Count = 0
 
@@ -541,6 +541,10 @@ class DeclineReason(StrEnum):
     """The device has taken part as often as its privacy ledger allows."""
     TOO_SOON = "too_soon"
     """The device's last part in a round is nearer than the plan's privacy allows."""
+    TOO_OLD = "too_old"
+    """The device's software does not know a field that it must understand."""
+    UNKNOWN = "unknown"
+    """The device gave a reason that only newer gateways know."""
     TRAINING_HUNG = "training_hung"
     """The device's training process made no progress, and was killed."""
     TRAINING_CRASHED = "training_crashed"
@@ -557,6 +561,7 @@ DATA_REASONS: Final = frozenset(
         DeclineReason.CANNOT_ANSWER,
         DeclineReason.TRAINING_FAILED,
         DeclineReason.DIVERGED,
+        DeclineReason.UNKNOWN,
         DeclineReason.TRAINING_HUNG,
         DeclineReason.TRAINING_CRASHED,
         DeclineReason.OUT_OF_MEMORY,
@@ -570,7 +575,7 @@ class Decline:
     """A selected device's notice that it will not send an update in this round."""
 
     plan: Bytes32
-    reason: DeclineReason
+    reason: DeclineReason = field(metadata=if_unknown(DeclineReason.UNKNOWN))
     detail: Text = ""
 
 
@@ -594,7 +599,7 @@ class Receipt:
 
     message_id: Bytes16
     header: Bytes32
-    reason: RejectReason | None = None
+    reason: RejectReason | None = field(default=None, metadata=if_unknown(RejectReason.UNKNOWN_VERSION))
     detail: Text = ""
     held: Count = 0
 
@@ -656,7 +661,7 @@ class Reveal:
     commit: Bytes32
     count: Count
     words: Annotated[bytes, Length(0, limits.MAX_PARTIAL)]
-    reason: RejectReason | None = None
+    reason: RejectReason | None = field(default=None, metadata=if_unknown(RejectReason.UNKNOWN_VERSION))
     detail: Text = ""
 
 
@@ -672,7 +677,7 @@ class MemberState(StrEnum):
     RESTING = "resting"
     """Connected, but one of its own conditions does not hold; `Presence.problem` says which."""
     NOT_READY = "not_ready"
-    """Connected, but its data, trainer or disk are unusable; `Presence.problem` says how. No round waits for it."""
+    """Connected, but its data, trainer, disk or software are unusable (`Presence.problem`). No round waits for it."""
     DISCONNECTED = "disconnected"
     """Went offline on purpose, and no round waits for it."""
     LOST = "lost"
@@ -703,10 +708,11 @@ class MemberStatus:
         transfer_percent: the part of it that is done.
         skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
         unusable: the number of unusable examples; 0 if the policy withholds it.
+        too_old: a field that the member must understand and does not; empty for none.
         labels: a device's own labels.
     """
 
-    state: MemberState
+    state: MemberState = field(metadata=if_unknown(MemberState.NOT_READY))
     since: Millis = 0
     software: Annotated[str, Length(0, 100)] = ""
     clock_offset: Offset = 0
@@ -719,6 +725,7 @@ class MemberStatus:
     transfer_percent: Annotated[int, Range(0, 100)] = 0
     skipped: Annotated[str, Length(0, 40)] = ""
     unusable: Count = 0
+    too_old: Annotated[str, Length(0, 100)] = field(default="", metadata=SPARSE)
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
 
     @property

@@ -1,27 +1,39 @@
 """Describe every format that programs exchange or store, and write the description to ``formats.txt``.
 
-While CHANGELOG.md calls the recorded version unreleased, the file is simply written again. After its release a change
-is rejected until `FORMAT` and the minor version are raised.
+The description may differ from that of a release in ``releases/`` only by compatible additions, unless `FORMAT` is
+raised. A version is a release once CHANGELOG.md no longer calls it unreleased.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import enum
-import hashlib
 import importlib
 import re
+import sqlite3
 import struct
 import sys
 import typing
+from contextlib import closing
 from pathlib import Path
 
 from fleetfed.shared.version import FORMAT, VERSION
+from fleetfed.shared.wire.bulletin import TOPIC_OF
 
 ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("formats.txt")
+RELEASES = Path(__file__).with_name("releases")
+_FROZEN = {"QuarantineList"}
+"""Classes that take no additions, because gateways must encode them again to the same bytes."""
+_REPLIES = {
+    *("RoundEnd", "Cosign", "Decline", "Receipt", "Proposal", "Commit", "Reveal", "Results", "RoundResult"),
+    *("Presence", "DeviceCount", "DeviceList", "DeviceSummary", "Telemetry", "Need"),
+}
+"""Classes that take no must-understand fields, because their readers cannot decline. The plan takes them instead."""
 _PACKAGES = ("shared", "device", "gateway", "broker", "cloud_coordinator", "models", "sdk")
-_DECODED = re.compile(r"(?:codec\.decode|decoded_document|Encoded|config\.build)\((?:\w+, )?(_?[A-Z]\w+)[,)]")
+_DECODED = re.compile(
+    r"(?:codec\.decode|decoded_document|Encoded|(?:config|schema)\.build)\((?:\w+, )?(_?[A-Z]\w+)[,)]"
+)
 _STORED = re.compile(r"struct\.Struct\(|CREATE TABLE|MetaData\(\)|codec\.decode\(cls")
 _CONFIGS = {"BrokerConfig", "DeviceConfig", "GatewayConfig", "CoordinatorConfig", "EnrollConfig"}
 
@@ -44,16 +56,37 @@ def _describe(hint: object, lines: set[str]) -> str:
         for field in dataclasses.fields(hint):
             plain = isinstance(field.default, int | float | str | bytes)
             default = f" = {field.default!s}" if plain else ""
-            lines.add(f"{hint.__name__}.{field.name}: {_describe(hints[field.name], lines)}{default}".rstrip())
+            line = f"{hint.__name__}.{field.name}: {_describe(hints[field.name], lines)}{default}".rstrip()
+            marks = [f" ({mark})" for mark in ("must_understand", "sparse") if mark in field.metadata]
+            lines.add(line + "".join(marks[:1]))
     return hint.__name__
+
+
+def _column(table: str, name: str, kind: str, *, optional: object) -> str:
+    return f"column {table}.{name}: {kind}{' (optional)' if optional else ''}"
+
+
+def _sqlite_columns(owner: str, script: str) -> list[str]:
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.executescript(script)
+        rows = database.execute(
+            'SELECT t.name, c.name, c.type, NOT c."notnull" OR c.dflt_value IS NOT NULL '
+            "FROM sqlite_master t, pragma_table_info(t.name) c"
+        )
+        return [_column(f"{owner}/{table}", name, kind, optional=optional) for table, name, kind, optional in rows]
 
 
 def describe() -> list[str]:
     """Return one sorted line for each field, binary layout and table that the sources have."""
-    lines: set[str] = set()
+    # A device rejects a whole bulletin that has an unknown kind of message.
+    lines = {f"layout bulletin: {' '.join(kind.name for kind in TOPIC_OF)}"}
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         text, name = path.read_text(), ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        whole = name.startswith("shared.wire.") and path.stem not in ("chunks", "blobs", "envelope")
+        whole = name.startswith(("shared.wire.", "shared.control.commands")) and path.stem not in (
+            "chunks",
+            "blobs",
+            "envelope",
+        )
         decoded = set(_DECODED.findall(text)) - {*_CONFIGS, "StoredOptimizer"}
         # MQTT's packets and TensorFlow's files are the formats of others.
         if not (whole or decoded or _STORED.search(text)) or re.search(r"\.(mqtt|models)\.", name):
@@ -66,25 +99,61 @@ def describe() -> list[str]:
             elif isinstance(value, struct.Struct):
                 lines.add(f"layout {name}.{key}: {value.format}")
             elif isinstance(value, str) and not key.startswith("__") and "CREATE TABLE" in value:
-                lines.add(f"tables {name}.{key}: {hashlib.sha256(''.join(value.split()).encode()).hexdigest()[:16]}")
+                lines.update(_sqlite_columns(path.parent.name, value))
             elif type(value).__name__ == "Table" and hasattr(value, "columns"):
-                lines.update(f"column {value.name}.{each.name}: {type(each.type).__name__}" for each in value.columns)
+                lines.update(
+                    _column(
+                        value.name, each.name, type(each.type).__name__, optional=each.nullable or each.server_default
+                    )
+                    for each in value.columns
+                )
     return [f"FleetFed {VERSION}, format {FORMAT}", *sorted(lines)]
 
 
-def objection(recorded: list[str], current: list[str], changelog: str) -> str:
-    """Return why ``current`` may not replace the recorded description; empty if it may."""
-    (old, old_format), (new, new_format) = (re.findall(r"[\d.]+", each[0]) for each in (recorded, current))
-    changed = sorted(set(recorded[1:]) ^ set(current[1:]))
-    if f"## {old} (unreleased)" in changelog or (not changed and old_format == new_format):
-        return ""
-    if int(new_format) > int(old_format) and new.split(".")[:2] != old.split(".")[:2]:
-        return ""
-    return "\n  ".join((f"{old} is released: raise FORMAT and the minor version in shared/version.py for", *changed))
+def _owner(line: str) -> str:
+    return line.partition(".")[0]
+
+
+def _extends(new: str, old: str) -> bool:
+    """Return whether a union of tagged classes has gained further ones."""
+    return bool(re.fullmatch(r"\S+: \[\w+(, \w+)+\]", old)) and new.startswith(f"{old[:-1]}, ")
+
+
+def incompatible(released: list[str], current: list[str]) -> list[str]:
+    """Return the changes since a release with which the two versions could not work together."""
+    if released[0].split()[-1] != current[0].split()[-1]:
+        return []
+    gone, added = set(released[1:]) - set(current), set(current[1:]) - set(released)
+    found = [f"changed or removed: {old}" for old in gone if not any(_extends(new, old) for new in added)]
+    owners = set(map(_owner, released))
+    for line in added:
+        owner = _owner(line)
+        if (
+            owner not in owners
+            or line.startswith("layout ")
+            or " = " in owner
+            or any(_extends(line, old) for old in gone)
+        ):
+            continue
+        allowed = ("(sparse)",) if owner in _REPLIES else ("(sparse)", "(must_understand)", "(optional)")
+        if owner in _FROZEN or not line.endswith(allowed):
+            found.append(f"not a compatible addition: {line}")
+    return sorted(found)
+
+
+def is_released(version: str) -> bool:
+    """Return whether the fixtures of a version are final."""
+    return f"## {version} (unreleased)" not in (ROOT / "CHANGELOG.md").read_text()
+
+
+def objections(current: list[str]) -> list[str]:
+    """Return the incompatible changes since any earlier or released version."""
+    final = (each for each in RELEASES.glob("*/formats.txt") if is_released(each.parent.name))
+    return [line for each in final for line in incompatible(each.read_text().splitlines(), current)]
 
 
 if __name__ == "__main__":
     found = describe()
-    if problem := objection(RECORD.read_text().splitlines(), found, (ROOT / "CHANGELOG.md").read_text()):
-        sys.exit(problem)
+    if problems := objections(found):
+        sys.exit("\n  ".join(('See "Add a message field" in CONTRIBUTING.md:', *problems)))
     RECORD.write_text("\n".join((*found, "")))

@@ -122,7 +122,7 @@ def certificate(data: bytes, authority: bytes) -> dict[str, Any]:
 def message(data: bytes, authority: bytes) -> dict[str, Any]:
     """All that a message says; AssertionError or InvalidSignature if it is not what it claims to be."""
     assert data[:4] == b"FFM1"
-    assert data[4] == 3
+    assert data[4] == 4
     assert data[6] in (0, 1)
     assert data[7] == 0
     kind = KINDS[data[5]]

@@ -271,7 +271,7 @@ class EnrollmentStore:
 
     def add_answer(self, request: bytes, answer: bytes, serial: int) -> None:
         """Store the answer to a request."""
-        self._db.execute("INSERT INTO answer VALUES (?, ?, ?)", (request, answer, serial))
+        self._db.execute("INSERT INTO answer (request, answer, serial) VALUES (?, ?, ?)", (request, answer, serial))
 
     def forget_answers(self, before: int) -> None:
         """Delete answers whose certificates were issued before ``before``."""
@@ -286,7 +286,7 @@ class EnrollmentStore:
 
     def put_fact(self, name: str, value: bytes) -> None:
         """Store a value under ``name``."""
-        self._db.execute("INSERT OR REPLACE INTO fact VALUES (?, ?)", (name, value))
+        self._db.execute("INSERT OR REPLACE INTO fact (name, value) VALUES (?, ?)", (name, value))
 
 
 def _columns(cls: type[Token | Device | IssuedCertificate]) -> str:

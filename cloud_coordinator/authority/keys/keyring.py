@@ -26,7 +26,7 @@ import os
 import tomllib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -47,6 +47,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority
+from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
@@ -569,8 +570,7 @@ class Keyring:
 
     def _write(self, members: Sequence[IssuedIdentity]) -> None:
         # `asdict` and the option `indent` would each take a second for 50,000 members.
-        names = [field.name for field in fields(IssuedIdentity)]
-        rows = [{name: getattr(member, name) for name in names} for member in members]
+        rows = list(map(written_fields, members))
         stored = json.dumps({"members": rows}).replace("}, {", "},\n{").encode()
         write_atomic(self.directory / "members.json", stored, mode=0o600)
         self._register = stored, tuple(members)

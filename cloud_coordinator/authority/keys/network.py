@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 import tomli_w
 
 from fleetfed.shared import config
+from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 NETWORK: Final = "network.toml"
@@ -53,7 +54,8 @@ class Network:
 
     def to_toml(self) -> bytes:
         """Return the content of the file."""
-        return tomli_w.dumps(asdict(self)).encode()
+        brokers = {site: written_fields(each) for site, each in self.brokers.items()}
+        return tomli_w.dumps(written_fields(self) | {"brokers": brokers}).encode()
 
     def broker_site(self, site: str) -> str:
         """Return the key in `brokers` of the broker that serves a site."""

@@ -17,6 +17,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.metadata import parse_files
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp
 from fleetfed.shared.wire import codec
@@ -110,6 +111,8 @@ class OnlineTrust:
         if not newer:
             kept = {path: data for path, data in old.files.items() if path == files.DIRECTORY}
             new = replace(new, devices=old.devices, files={**new.files, **kept})
+        if unknown := parse_files(new.files)[2]:
+            raise tuf.bad(f"the coordinator is too old to understand {unknown}. Upgrade it first")
         return self._sign(new, now, fresh=True)
 
     def renew(self, *, now: int) -> bool:

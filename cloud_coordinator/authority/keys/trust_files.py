@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import tomli_w
 
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Authority
+from fleetfed.shared.wire.codec import written_fields
 
 
 def render_policy(policy: Policy) -> str:
-    """Return the text of ``policy.toml``, with every setting."""
-    table = {name: value for name, value in asdict(policy).items() if value is not None}
+    """Return the text of ``policy.toml``, without unused settings that older members do not know."""
+    table = {name: value for name, value in written_fields(policy).items() if value is not None}
+    if policy.privacy is not None:
+        table["privacy"] = written_fields(policy.privacy)
     hashes = {name: [each.hex() for each in table[name]] for name in ("cards", "models")}
     return tomli_w.dumps(table | hashes, indent=2)
 

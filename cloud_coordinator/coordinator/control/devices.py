@@ -14,10 +14,10 @@ from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control.commands import ListDevices
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import DeviceCounts, DevicePage, DeviceRow
-from fleetfed.shared.version import OTHER_FORMAT, VERSION
+from fleetfed.shared.version import OTHER_FORMAT, TOO_OLD, VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
-from fleetfed.shared.wire.messages import READING_DATA, MemberState
+from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatus
 
 _PAGE: Final = 100_000
 """Largest page in bytes before compression, so that devices with any labels fit into one packet."""
@@ -33,7 +33,7 @@ Key = tuple[int, str, str]
 
 
 def _reasons(device: DeviceSummary) -> tuple[str, ...]:
-    return device.reason, device.problem, device.held_back, device.failure, device.skipped
+    return device.reason, device.problem, device.held_back, device.failure, device.skipped, device.too_old and TOO_OLD
 
 
 def _matches(query: ListDevices, device: DeviceSummary) -> bool:
@@ -51,6 +51,8 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
     found = member_notes(contested=device.contested, clock_offset=device.clock_offset, now=now)
     if device.problem == OTHER_FORMAT:
         found.append(f"{OTHER_FORMAT}: runs {device.software}, install {VERSION}")
+    elif device.too_old:
+        found.append(too_old_note(device))
     elif device.problem:
         found.append(f"{'resting' if device.state is MemberState.RESTING else 'not ready'}: {device.problem}")
     if device.failure:
@@ -65,6 +67,11 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
     if device.id in quarantined:
         found.append("quarantined")
     return found
+
+
+def too_old_note(member: MemberStatus) -> str:
+    """Return the note for a member that does not know a field which it must understand; empty for any other."""
+    return member.too_old and f"{TOO_OLD}: {member.software!a} does not understand {member.too_old!a}, upgrade it"
 
 
 def member_notes(*, contested: int, clock_offset: int, now: int) -> list[str]:
@@ -88,6 +95,7 @@ def _is_well(device: DeviceSummary, now: int) -> bool:
         or device.outcome in _BAD
         or device.held_back
         or device.failure
+        or device.too_old
         or _is_contested(device.contested, now)
         or abs(device.clock_offset) >= _CLOCK
     )

@@ -74,6 +74,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         publisher=coordinator.status,
         warnings=lambda: (
             *models.warnings(),
+            fleet.too_old_gateways(),
             *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,

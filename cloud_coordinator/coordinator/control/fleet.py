@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.control.devices import list_devices, member_notes
+from fleetfed.cloud_coordinator.coordinator.control.devices import list_devices, member_notes, too_old_note
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
@@ -93,7 +93,7 @@ class FleetCommands:
         if (presence := self.fleet.presences.get(name)) is not None:
             contested = self.fleet.contested_at(name)
             notes = member_notes(contested=contested, clock_offset=presence.clock_offset, now=self.clock())
-            notes += filter(None, [format_mismatch("it", presence)])
+            notes += filter(None, [format_mismatch("it", presence), too_old_note(presence)])
             row = replace(row, since=presence.since, software=presence.software, notes=tuple(notes))
         if (count := self.fleet.device_counts.get(name)) is None:
             return row

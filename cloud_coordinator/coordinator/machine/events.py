@@ -118,7 +118,8 @@ class FleetChanged:
     Attributes:
         gateways: Direct gateways that are ready.
         sleeping: Direct gateways that a timer will start again.
-        stopped: Direct gateways that stopped permanently.
+        stopped: Direct gateways that are revoked or not ready.
+        shut_down: Direct gateways that were shut down between rounds, perhaps for an upgrade.
         devices: Number of devices that are ready or asleep, in all their subtrees.
         resting: Number of devices that are connected, but whose ``[ready]`` conditions are not met.
         lost: Number of devices whose connection broke.
@@ -130,6 +131,7 @@ class FleetChanged:
     gateways: frozenset[str]
     sleeping: frozenset[str] = frozenset()
     stopped: frozenset[str] = frozenset()
+    shut_down: frozenset[str] = frozenset()
     devices: int
     resting: int = 0
     lost: int = 0

@@ -190,12 +190,12 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def awaited(self) -> set[str]:
         """Gateways that the open round waits for.
 
-        Gateways that missed the last rounds are included only while no version can be made without them.
+        Gateways that missed the last rounds or were shut down count only while no version can be made without them.
         """
         if self.round is None:
             return set()
         pending = self.round.pending(self.fleet.gateways)
-        awaited = set(filter(self._attendance.awaits, pending))
+        awaited = set(filter(self._attendance.awaits, pending)) - self.fleet.shut_down.difference(self.round.exchanges)
         return awaited if awaited or self.round.enough else pending
 
     def validate(self) -> None:

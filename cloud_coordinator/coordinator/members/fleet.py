@@ -138,10 +138,14 @@ class KnownFleet:
         """Return the gateways and the counts that the state machine uses."""
         ready = frozenset(name for name in self.presences if self.state(name) is MemberState.READY)
         present = frozenset(name for name in self.presences if self.state(name) in _PRESENT)
+        gone = frozenset(name for name in self.presences if self.state(name) is MemberState.DISCONNECTED)
         return FleetChanged(
             gateways=ready,
             sleeping=present - ready,
-            stopped=frozenset(name for name in self.presences if self.state(name) is MemberState.DISCONNECTED),
+            stopped=(gone & self._expelled).union(
+                name for name in self.presences if self.state(name) is MemberState.NOT_READY
+            ),
+            shut_down=gone - self._expelled,
             devices=_total(c.ready + c.sleeping for name, c in self.device_counts.items() if name in present),
             resting=_total(c.resting for name, c in self.device_counts.items() if name in present),
             lost=_total(c.lost for name, c in self.device_counts.items() if name in present),
@@ -163,6 +167,12 @@ class KnownFleet:
             f"this coordinator's clock reads {format_time(now)}, but the clocks of {agree} of {len(offsets)} members "
             f"read {format_time(now + middle)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
         )
+
+    def too_old_gateways(self) -> str:
+        """Return a warning if direct gateways do not know a field that they must understand."""
+        names = sorted(name for name, each in self.presences.items() if each.too_old and name not in self._expelled)
+        listed = ", ".join(names[:_PROBLEMS])
+        return listed and f"gateways are too old for the policy, model or plan: {listed}. See `fleetfed fleet list`"
 
     def newer_database(self, version: int) -> str:
         """Return a warning if most gateways serve a later version than this database has.

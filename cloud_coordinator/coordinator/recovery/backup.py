@@ -3,7 +3,7 @@
 A backup is a tar file. Its database is always SQLite, and can be restored into SQLite or PostgreSQL::
 
     backup.json      what it is a backup of, and the SHA-256 of the database
-    coordinator.db   one consistent snapshot
+    coordinator.db   one consistent snapshot; an older schema is kept, and migrated by the restore
     blobs/HASH       the objects that the snapshot names
     audit.head  audit.jsonl  audit-TIME.*  trust.bin
 
@@ -17,6 +17,7 @@ import getpass
 import hashlib
 import io
 import json
+import logging
 import os
 import shutil
 import tarfile
@@ -34,7 +35,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.database_url import databas
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore, has_tables
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore, copy_if_older, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
@@ -51,6 +52,8 @@ from fleetfed.shared.version import FORMAT, VERSION, other_format
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.tasks import check_names
+
+_log = logging.getLogger(__name__)
 
 _ABOUT: Final = "backup.json"
 _DATABASE: Final = "coordinator.db"
@@ -82,14 +85,14 @@ class Backup:
     database: str
 
 
-def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
+def write_backup(config: CoordinatorConfig, file: Path, *, now: int, identity: Identity | None = None) -> Backup:
     """Write a backup to ``file``, which is replaced only by a complete one. The coordinator may run meanwhile.
 
     Raises:
         ConfigError: The coordinator has never run with these settings, or ``file`` must not be replaced.
         StorageError: The database or an object cannot be read.
     """
-    identity = Identity.load(config.identity, role=Role.COORDINATOR)
+    identity = identity or Identity.load(config.identity, role=Role.COORDINATOR)
     if (database := database_file(config.database_url)) and not database.exists():
         raise ConfigError(f"{database} does not exist, so there is nothing to back up. Check --config.")
     blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
@@ -114,6 +117,20 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
     return about
 
 
+def back_up_before_migration(config: CoordinatorConfig, identity: Identity, schema: int, *, now: int) -> None:
+    """Write a backup of all tasks to the locked state directory. Raises as `write_backup`."""
+    file = config.state / f"schema-{schema}.tar"
+    for interrupted in config.state.glob(f".{file.name}.*"):
+        shutil.rmtree(interrupted)
+    write_backup(config, file, now=now, identity=identity)
+    _log.warning("migrating the database from schema %d. Its backup is %s", schema, file)
+
+
+def _open_copy(file: Path, blobs: BlobStore) -> closing[CoordinatorStore]:
+    """Open a temporary database, which needs no backup before it is migrated."""
+    return closing(CoordinatorStore(sqlite_url(file), blobs, back_up=lambda _: None))
+
+
 def _check_replaceable(file: Path, new: Backup) -> None:
     """Reject an existing file, unless it is an earlier backup of the same fleet."""
     if not file.exists() or not file.stat().st_size:
@@ -135,11 +152,13 @@ def _check_replaceable(file: Path, new: Backup) -> None:
 def _write(
     archive: tarfile.TarFile, config: CoordinatorConfig, blobs: BlobStore, identity: Identity, copy: Path, now: int
 ) -> Backup:
-    with closing(CoordinatorStore(sqlite_url(copy), blobs)) as store:
-        store.replace_content(config.database_url)
+    # The version that wrote an older schema must be able to restore it. This version reads a migrated second copy.
+    is_older = copy_if_older(config.database_url, copy)
+    with _open_copy(Path(shutil.copy(copy, copy.with_suffix(".migrated"))) if is_older else copy, blobs) as store:
+        if not is_older:
+            store.replace_content(config.database_url)
         # A standby's own files may be out of date.
         files = store.files() or _local_files(config.state)
-        store.drop_files()
         last = _make_restorable(store, now)
         latest, names = store.latest_version(), store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
@@ -171,7 +190,7 @@ def _write(
     for task in tasks:
         # A task that was just configured has no database yet.
         if has_tables((own := config.for_task(task)).database_url):
-            write_backup(own, part := copy.with_name(f"{task}{_TASK}"), now=now)
+            write_backup(own, part := copy.with_name(f"{task}{_TASK}"), now=now, identity=identity)
             archive.add(part, part.name)
     return about
 
@@ -189,6 +208,7 @@ def _make_restorable(store: CoordinatorStore, now: int) -> int:
     """End the open round of a snapshot, remove its secrets and pause its rounds; return the last round's number."""
     last = next(iter(store.rounds(limit=1)), None)
     with store.transaction():
+        store.drop_files()
         if last is not None and not last.outcome:
             ended = {"outcome": LOST, "reason": "it was open during the backup", "closed": now}
             store.update_round(replace(last, report=last.report | {"expected": 0}, **ended))  # type: ignore[arg-type]
@@ -298,7 +318,9 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
         if about.database != _sha256(target / _DATABASE):
             raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
-        with closing(CoordinatorStore(sqlite_url(target / _DATABASE), unpacked)) as store:
+        with _open_copy(target / _DATABASE, unpacked) as store:
+            # A newer version that backs up an older schema leaves this to the restore.
+            _make_restorable(store, about.created)
             needed = store.references() - set(store.published())
         found = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}
         if needed - found or found != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:

@@ -11,9 +11,8 @@ from typing import Final
 import sqlalchemy as sa
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
+from fleetfed.cloud_coordinator.coordinator.storage import migration, statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
-from fleetfed.cloud_coordinator.coordinator.storage.store import SCHEMA_KEY
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
@@ -118,14 +117,10 @@ def check_storage(config: CoordinatorConfig) -> None:
 def _read_database(url: str) -> tuple[str, list[str]]:
     """Return the file name of the latest model, or an empty string, and the tasks that operators added."""
     with sa.create_engine(url, poolclass=sa.NullPool, connect_args=DATABASE_TIMEOUTS).connect() as connection:
-        if not sa.inspect(connection).has_table(tables.documents.name):
+        # An older schema is migrated at the takeover, when the active coordinator no longer uses it.
+        if migration.read_schema(connection) is None:
             return "", []
-        schema, added = (connection.scalar(statements.DOCUMENT, {"key": key}) or b"" for key in (SCHEMA_KEY, TASKS))
-        if schema not in (b"", str(tables.SCHEMA).encode()):
-            raise StorageError(
-                f"the database has schema {schema.decode(errors='replace')}, but this version uses schema "
-                f"{tables.SCHEMA}. Run the same version of FleetFed as the active coordinator."
-            )
+        added = connection.scalar(statements.DOCUMENT, {"key": TASKS}) or b""
         # This changes no row, but fails on a replica or without the permission to write.
         connection.execute(sa.delete(tables.documents).where(sa.false()))
         latest = connection.scalar(

@@ -7,7 +7,7 @@ outermost one ends. A call outside a transaction runs in its own::
         store.add_version(record)
         store.update_round(closed)
 
-The schema's version is stored with the data; a database with an unknown version is rejected.
+Opening a database with an older schema backs it up and migrates it (`migration`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -27,7 +28,7 @@ from sqlalchemy.pool import NullPool
 from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file
-from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
+from fleetfed.cloud_coordinator.coordinator.storage import migration, statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     DeviceRecord,
     ExchangeRecord,
@@ -35,7 +36,14 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     RoundRecord,
     VersionRecord,
 )
-from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import (
+    ConfigError,
+    CorruptStateError,
+    RejectReason,
+    RemoteProtocolError,
+    StorageError,
+    TooOldError,
+)
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.wire import codec, limits
@@ -48,12 +56,8 @@ T = TypeVar("T")
 
 RUN: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
-SCHEMA_KEY: Final = "schema"
-"""Name of the stored document with the version of the schema."""
 _INLINE: Final = 4 * limits.MIB
 """Largest partial sum in bytes that is stored in the database itself, which needs one sync instead of three."""
-_COPIED: Final = 50
-"""Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
 """Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
 CLAIM: Final = int.from_bytes(b"fleetfed", "big")
@@ -119,6 +123,36 @@ def has_tables(url: str) -> bool:
     return bool(sa.inspect(sa.create_engine(url, poolclass=NullPool)).get_table_names())
 
 
+@contextmanager
+def _snapshot(url: str) -> Iterator[Connection]:
+    """Yield a consistent view of a database that may be in use. Its failures become a `StorageError`."""
+    file = database_file(url)
+    engine = sa.create_engine(
+        _parse(url), poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
+    )
+    try:
+        with engine.connect() as source:
+            migration.begin(source)
+            yield source
+    except (StatementError, LookupError) as error:
+        cause = getattr(error, "orig", None) or error
+        raise (database_error(cause, file) if file else StorageError(f"{engine.url!r}: {cause}")) from error
+
+
+def copy_if_older(url: str, file: Path) -> bool:
+    """Copy a database to an SQLite file if it has an older schema, and return whether it has.
+
+    Raises:
+        StorageError: The database cannot be read, or this version cannot use its schema.
+    """
+    with _snapshot(url) as source:
+        found = migration.read_schema(source)
+        if found is None or found >= tables.SCHEMA:
+            return False
+        migration.copy_unmigrated(source, file, found)
+        return True
+
+
 def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     """Decode a stored message, which was verified or signed before it was stored.
 
@@ -154,7 +188,7 @@ def _values(table: sa.Table, record: object) -> dict[str, Any]:
 
 def _exchange(row: Mapping[str, Any]) -> ExchangeRecord:
     fields = dict(row)
-    declined, rejected, excluded, processor = fields.pop("counts")
+    declined, rejected, excluded, processor, *_ = fields.pop("counts")
     return ExchangeRecord(declined=declined, rejected=rejected, excluded=excluded, processor=processor, **fields)
 
 
@@ -176,13 +210,15 @@ class CoordinatorStore:
     Args:
         url: An SQLAlchemy URL.
         blobs: The store of large objects.
+        back_up: Called with the old schema before a migration, once no other coordinator can write. By default, the
+            database is copied to ``schema-N.db`` next to the directory of ``blobs``.
 
     Raises:
         ConfigError: The URL is invalid, or names a driver that is not installed.
-        StorageError: The database cannot be opened, has another schema, or another coordinator uses it (PostgreSQL).
+        StorageError: The database cannot be opened or migrated, or another coordinator uses it (PostgreSQL).
     """
 
-    def __init__(self, url: str, blobs: BlobStore) -> None:
+    def __init__(self, url: str, blobs: BlobStore, *, back_up: Callable[[int], object] | None = None) -> None:
         self._blobs = blobs
         self._file = database_file(url)
         try:
@@ -207,15 +243,15 @@ class CoordinatorStore:
                 opened.callback(self._connection.close)
                 if self._file and (found := self._connection.exec_driver_sql(_CHECK).scalar()) != "ok":
                     raise CorruptStateError(f"the database failed its integrity check: {found}", self._file)
-                tables.metadata.create_all(self._connection)
-                self._connection.commit()
+                self._prepare_schema(
+                    back_up or (lambda old: copy_if_older(url, blobs.root.with_name(f"schema-{old}.db")))
+                )
             except (StatementError, UnicodeDecodeError) as error:
                 raise self._error(error) from error
             except CorruptStateError:
                 raise
             except StorageError as error:
                 raise StorageError(f"database {self._engine.url!r}: {error}") from None
-            self._check_schema()
             opened.pop_all()
 
     def _error(self, error: Exception) -> StorageError:
@@ -224,15 +260,21 @@ class CoordinatorStore:
             database_error(cause, self._file) if self._file else StorageError(f"database {self._engine.url!r}: {cause}")
         )
 
-    def _check_schema(self) -> None:
-        found = self.document(SCHEMA_KEY)
+    def _prepare_schema(self, back_up: Callable[[int], object]) -> None:
+        found = migration.read_schema(self._connection)
+        self._connection.rollback()
         if found is None:
-            self.put_document(SCHEMA_KEY, str(tables.SCHEMA).encode())
-        elif found != str(tables.SCHEMA).encode():
-            raise StorageError(
-                f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, but this version uses "
-                f"schema {tables.SCHEMA}. Run the version of FleetFed that wrote the database"
-            )
+            migration.create(self._connection)
+        elif found < tables.SCHEMA:
+            try:
+                back_up(found)
+                migration.migrate(self._connection)
+            except (StatementError, StorageError, ConfigError, OSError) as error:
+                raise StorageError(
+                    f"cannot back up schema {found} and migrate it to schema {tables.SCHEMA}: "
+                    f"{getattr(error, 'orig', error)}. The database is unchanged. Fix this, or run the previous version"
+                ) from error
+        self._connection.commit()
 
     def close(self) -> None:
         """Close the connection, without committing."""
@@ -322,26 +364,14 @@ class CoordinatorStore:
         Raises:
             StorageError: One of the two databases cannot be used; nothing has changed.
         """
-        file = database_file(url)
-        engine = sa.create_engine(
-            _parse(url), poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
-        )
         self._cached.clear()
-        with self.transaction():
+        with self.transaction(), _snapshot(url) as source:
             for table in tables.metadata.sorted_tables:
                 self._write(sa.delete(table))
-            try:
-                with engine.connect() as source:
-                    if file:
-                        # Python's SQLite driver begins no transaction for reading.
-                        source.exec_driver_sql("BEGIN")
-                    for table in (each for each in tables.metadata.sorted_tables if each is not tables.seals):
-                        rows = source.execute(sa.select(table).execution_options(yield_per=_COPIED)).mappings()
-                        for batch in rows.partitions():
-                            self._write(sa.insert(table), [dict(row) for row in batch])
-            except (StatementError, LookupError) as error:
-                cause = getattr(error, "orig", None) or error
-                raise (database_error(cause, file) if file else StorageError(f"{engine.url!r}: {cause}")) from error
+            for table in (each for each in tables.metadata.sorted_tables if each is not tables.seals):
+                rows = source.execute(sa.select(table).execution_options(yield_per=migration.COPIED)).mappings()
+                for batch in rows.partitions():
+                    self._write(sa.insert(table), [dict(row) for row in batch])
 
     # --- Documents ----------------------------------------------------------------------------------------------------
 
@@ -366,6 +396,8 @@ class CoordinatorStore:
             return None
         try:
             return codec.decode(kind, stored, limit=len(stored))
+        except TooOldError as error:
+            raise StorageError(f"cannot read the stored {what}: {error.detail}") from error
         except RemoteProtocolError as error:
             raise CorruptStateError(f"the stored {what} is corrupt: {error}") from error
 

@@ -29,7 +29,7 @@ from sqlalchemy import (
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.shared import schema
 from fleetfed.shared.control.replies import PrivacyStatement
-from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
@@ -279,8 +279,10 @@ class DeviceRecord:
     contributions: int
 
 
-SCHEMA: Final = 2
-"""Version of this schema, which is stored in the database and checked at every start."""
+SCHEMA: Final = 3
+"""The number of this schema, and the revision of the last script in ``migrations/versions``."""
+COMPATIBLE_SCHEMA: Final = 3
+"""The oldest schema whose software can use this one. A migration that only adds optional columns or tables keeps it."""
 
 
 class Packed(TypeDecorator[Any]):
@@ -338,6 +340,8 @@ class Encoded(TypeDecorator[Any]):
         """
         try:
             return None if value is None else codec.decode(self.kind, value, limit=len(value))
+        except TooOldError as error:
+            raise StorageError(f"cannot read the database: {error.detail}") from error
         except (RemoteProtocolError, TypeError) as error:
             raise CorruptStateError(str(error)) from error
 

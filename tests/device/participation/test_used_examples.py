@@ -23,7 +23,7 @@ COUNTED: dict[str, Any] = {"outcome": AnswerOutcome.ACCEPTED, "version": 5}
         ({"outcome": AnswerOutcome.PENDING}, 1, 2),
         ({"outcome": AnswerOutcome.UNANSWERED}, 1, 2),
         ({"outcome": AnswerOutcome.ACCEPTED}, 2, 2),
-        ({"outcome": AnswerOutcome.ACCEPTED, "reason": "too_old"}, 1, 1),
+        ({"outcome": AnswerOutcome.ACCEPTED, "reason": "result_expired"}, 1, 1),
         ({"outcome": AnswerOutcome.VOID}, 1, 1),
         ({"outcome": AnswerOutcome.REJECTED}, 1, 1),
         ({"outcome": AnswerOutcome.ACCEPTED, "kind": AnswerKind.DECLINE}, 1, 1),

@@ -111,11 +111,11 @@ def test_restarted_device_records_results_of_older_updates() -> None:
     assert driver(told(result())) == learned(replace(ACCEPTED, version=2))
 
 
-def test_update_older_than_the_result_history_is_marked_too_old() -> None:
+def test_update_older_than_the_result_history_is_marked_result_expired() -> None:
     driver = started(ACCEPTED)
     rounds = [result(number) for number in range(2, KEPT_ROUNDS + 2)]
     assert driver(told(*rounds[1:])) == []
-    assert driver(told(*rounds)) == learned(replace(ACCEPTED, reason="too_old"))
+    assert driver(told(*rounds)) == learned(replace(ACCEPTED, reason="result_expired"))
 
 
 def test_aborted_round_voids_the_update_without_a_results_message() -> None:

@@ -48,7 +48,7 @@ def test_card_decoding_ignores_unknown_fields():
                 {"classes": 9},
                 {"classes": True},
                 {"task": "regression"},
-                {"task": "guessing"},
+                {"task": 7},
                 {"class_names": ["zero"]},
                 {"name": "a b"},
                 {"autoencodes": True},

@@ -10,12 +10,16 @@ import pytest
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.files import parse_authorities, parse_policy
+from fleetfed.shared.trust.files import build_authorities, build_policy, parse_policy, parse_signed
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor
 from fleetfed.shared.trust.verifier import Authority
 
 KEY = "ab" * 32
 AUTHORITY = f'[[authority]]\nname = "a"\nkey = "{KEY}"\nroles = ["gateway", "device"]\n'
+
+
+def parse_authorities(text: str, where: str = "here") -> tuple[Authority, ...]:
+    return parse_signed(build_authorities, text, where=where)[0]
 
 
 def test_policy_file_round_trips_and_omitted_settings_use_defaults() -> None:
@@ -42,10 +46,32 @@ def test_authorities_file_round_trips() -> None:
         (parse_policy, f"cards = {[KEY] * 1001}", "cards: at most 1000"),
         (parse_authorities, "=", "Invalid statement"),
         (parse_authorities, "", "authority"),
-        (parse_authorities, AUTHORITY.replace("gateway", "king"), "'KING'"),
+        (parse_authorities, f"[[authority]]\nname = 'a'\nkey = '{'x' * 64}'\nroles = ['device']", "hexadecimal"),
     ],
     ids=range(10),
 )
 def test_an_error_names_the_file_and_the_problem(parse: Callable, text: str, problem: str) -> None:
     with pytest.raises(ConfigError, match=f"^here: .*{problem}"):
         parse(text, where="here")
+
+
+@pytest.mark.parametrize(
+    ("text", "unknown"),
+    [
+        ("", ""),
+        ("limit = 1", "policy.limit"),
+        ("limit = 1\n[limits]\nsize = 2", "policy.limits"),
+        ("[privacy]\nlimit = 1", "policy.privacy.limit"),
+        ("modes = ['secure', 'sealed']", "policy.modes.1"),
+    ],
+)
+def test_a_newer_policy_yields_its_known_settings_and_names_an_unknown_one(text: str, unknown: str) -> None:
+    policy, found = parse_signed(build_policy, f"minimum_cohort = 9\n{text}", where="policy.toml")
+    assert (policy.minimum_cohort, policy.privacy is not None, found) == (9, "privacy" in text, unknown)
+
+
+def test_a_newer_authority_grants_no_unknown_role_and_names_an_unknown_limit() -> None:
+    text = AUTHORITY.replace("gateway", "king") + "\nsites = ['north']"
+    (authority,), unknown = parse_signed(build_authorities, text, where="authorities.toml")
+    assert Role.GATEWAY not in authority.roles
+    assert unknown == "authorities.authority.0.sites"

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.metadata import TrustSet
+from fleetfed.shared.trust.metadata import TrustSet, parse_files
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
@@ -354,7 +354,7 @@ def test_modified_or_missing_policy_file_is_rejected() -> None:
     rejected(trust, owners.bundle(files=good))
 
 
-def test_policy_with_an_unknown_rule_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_policy_with_an_unknown_rule_is_kept_and_marks_the_member_as_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
@@ -362,7 +362,9 @@ def test_policy_with_an_unknown_rule_is_rejected(monkeypatch: pytest.MonkeyPatch
         "fleetfed_testing.trust_repository.render_policy",
         lambda policy: render_policy(policy) + "forbid_everything = true\n",
     )
-    rejected(trust, owners.bundle())
+    assert trust.update(owners.bundle(), now=NOW)
+    assert trust.trust is not None
+    assert trust.trust.too_old == "policy.forbid_everything"
 
 
 def test_expired_targets_metadata_is_rejected() -> None:
@@ -579,3 +581,8 @@ def test_bundle_round_trips_through_the_codec() -> None:
     parts = Owners().parts()
     assert codec.decode(TrustBundle, codec.encode(parts), limit=MAX_BUNDLE) == parts
     assert tuf.parse(tuf.Root, parts.roots[0]).signed.version == 1
+
+
+def test_unknown_setting_of_an_authority_marks_the_member_as_too_old() -> None:
+    text = f"[[authority]]\nname = 'a'\nkey = '{'0' * 64}'\nroles = ['device']\nlimit = 1"
+    assert parse_files({"authorities.toml": text.encode()})[2] == "authorities.authority.0.limit"

@@ -7,12 +7,13 @@ import itertools
 import pickle
 from collections.abc import Callable
 from contextlib import nullcontext
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_site, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -300,3 +301,14 @@ def test_a_follower_gets_earlier_and_later_trust_metadata_and_revocations() -> N
     assert follower.is_revoked(7)
     leader.install(Trust(coordinators=frozenset({identity().certificate.key_id})))
     assert follower.is_coordinator(identity().certificate.key_id)
+
+
+def test_no_plan_or_manifest_is_read_under_an_unknown_setting() -> None:
+    verifier = identity().verifier()
+    unread: Any = None
+    assert verifier.too_old == ""
+    verifier.install(Trust(expires=NOW + 1, too_old="policy.limit"))
+    with pytest.raises(TooOldError, match=r"policy\.limit"):
+        verifier.check_plan(unread, now=NOW)
+    with pytest.raises(TooOldError, match=r"policy\.limit"):
+        verifier.check_manifest(unread)

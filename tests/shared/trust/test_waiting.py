@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.waiting import PendingBroadcasts
 from fleetfed.shared.wire.topics import Broadcast
 
@@ -60,3 +60,11 @@ def test_prerequisites_are_fetched_once_for_each_rejected_message() -> None:
     ):
         reject(waiting, "plan", payload, reason)
         assert set(waiting.take_missing()) == missing
+
+
+def test_message_under_an_unknown_policy_setting_is_retried_without_a_download() -> None:
+    waiting = PendingBroadcasts()
+    with pytest.raises(TooOldError), waiting.defer_if_premature("plan", b"1"):
+        raise TooOldError("policy.limit")
+    waiting.prerequisite_arrived()
+    assert (waiting.take_missing(), waiting.ready()) == ([], [("plan", b"1")])

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+import pickle
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Any
@@ -10,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire.codec import decode, encode, unpack
+from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE, check_format, decode, encode, unpack
+from fleetfed.shared.wire.messages import Decline, DeclineReason, Receipt
 
 
 class Color(StrEnum):
@@ -95,7 +97,7 @@ def change(**fields: Any) -> bytes:
         ({"ratio": float("inf")}, RejectReason.OUT_OF_RANGE),
         ({"raw": "text"}, RejectReason.MALFORMED),
         ({"raw": b"x" * 17}, RejectReason.OUT_OF_RANGE),
-        ({"color": "green"}, RejectReason.MALFORMED),
+        ({"color": "green"}, RejectReason.UNKNOWN_VERSION),
         ({"inner": None}, RejectReason.MALFORMED),
         ({"inner": {}}, RejectReason.MALFORMED),
         ({"many": [{"text": "a"}] * 4}, RejectReason.OUT_OF_RANGE),
@@ -156,3 +158,47 @@ def test_every_wire_message_has_a_working_schema() -> None:
                 f.default is dataclasses.MISSING and f.default_factory is dataclasses.MISSING
                 for f in dataclasses.fields(cls)
             ) else decode(cls, b"\x91\x00", limit=1000)
+
+
+@dataclass(frozen=True)
+class NewerInner(Inner):
+    hints: dict[str, int] = field(default_factory=dict, metadata=SPARSE)
+    limit: int = field(default=0, metadata=MUST_UNDERSTAND)
+
+
+@dataclass(frozen=True)
+class Outer:
+    inner: Inner
+    color: int | Color = 0
+
+
+def test_unused_additions_cost_no_bytes_and_optional_ones_are_ignored() -> None:
+    assert encode(NewerInner("a")) == encode(Inner("a"))
+    assert decode(Inner, encode(NewerInner("a", hints={"b": 1})), limit=99) == Inner("a")
+    assert decode(NewerInner, encode(NewerInner("a", limit=1)), limit=99).limit == 1
+
+
+@pytest.mark.parametrize(
+    ("newer", "unknown"),
+    [(Outer(NewerInner("a", limit=1)), "Outer.inner.limit"), ({"inner": Inner(""), "color": "green"}, "Outer.color")],
+)
+def test_unknown_must_understand_field_or_enum_value_is_named(newer: Any, unknown: str) -> None:
+    with pytest.raises(TooOldError) as caught:
+        decode(Outer, encode(newer), limit=99)
+    assert pickle.loads(pickle.dumps(caught.value)).unknown == unknown
+
+
+@pytest.mark.parametrize("listed", [1, "text", [[]], [None]])
+def test_invalid_must_understand_list_is_malformed(listed: Any) -> None:
+    with pytest.raises(RemoteProtocolError, match="malformed"):
+        decode(Inner, encode({"text": "", "must_understand": listed}), limit=99)
+
+
+def test_unknown_reason_still_declines_or_rejects() -> None:
+    body = encode({"plan": bytes(32), "message_id": bytes(16), "header": bytes(32), "reason": "new"})
+    assert decode(Decline, body, limit=200).reason is DeclineReason.UNKNOWN
+    assert decode(Receipt, body, limit=200).reason is RejectReason.UNKNOWN_VERSION
+
+
+def test_format_check_leaves_must_understand_fields_to_the_decoder() -> None:
+    check_format(encode({"format": 7, "limit": 1, "must_understand": ["limit"]}), what="it", expected=7, limit=99)

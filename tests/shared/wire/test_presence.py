@@ -18,5 +18,5 @@ def test_presence_with_different_format_version_is_read_as_not_ready(stated: dic
     assert f"d-1 ('fleetfed-device 9') has format {stated.get('format', 1)}" in format_mismatch("d-1", presence)
     assert read_presence(msgpack.packb({"state": "lost", "session": 1})).state is MemberState.LOST
     with pytest.raises(RemoteProtocolError) as caught:
-        read_presence(msgpack.packb({"state": "dreaming", "session": 1, "format": FORMAT}))
+        read_presence(msgpack.packb({"state": "ready", "session": 1, "labels": 7, "format": FORMAT}))
     assert caught.value.reason is RejectReason.MALFORMED

@@ -144,3 +144,10 @@ def test_a_rejected_bundle_does_not_postpone_the_renewal(keyring: Keyring, tmp_p
     with pytest.raises(RemoteProtocolError):
         coordinator.offer(codec.encode(forged), now=due - 1)
     assert coordinator.is_due(due)
+
+
+def test_policy_that_the_coordinator_does_not_understand_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
+    offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
+    newer = replace(offered, files={**offered.files, files.POLICY: b"limit = 1"})
+    with pytest.raises(RemoteProtocolError, match=r"too old to understand policy\.limit"):
+        online(keyring, tmp_path).offer(codec.encode(newer), now=NOW)

@@ -237,6 +237,15 @@ def test_gateway_that_reconnects_and_leaves_again_is_not_awaited() -> None:
     assert events.StartStep(1) in driver.feed(fleet("a"))
 
 
+def test_shut_down_gateway_is_awaited_only_while_the_round_needs_it() -> None:
+    driver = Driver(machine())
+    driver.open("a", "b")
+    driver.feed(events.FleetChanged(gateways=frozenset(), shut_down=frozenset("ab"), devices=0))
+    assert driver.state() is State.COLLECTING
+    driver.feed(proposal("a", "x"), reveal("a", 1))
+    assert driver.state() is State.STEPPING
+
+
 def test_stopped_gateway_is_not_awaited() -> None:
     driver = Driver(machine())
     driver.open("a", "b")

@@ -136,7 +136,7 @@ def test_stored_responses_are_deleted_after_request_expiry(store: CoordinatorSto
 
 def test_schema_mismatch_error_names_both_versions(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.put_document("schema", b"99")
-    with pytest.raises(StorageError, match=f"has schema 99, but this version uses schema {tables.SCHEMA}"):
+    with pytest.raises(StorageError, match=f"has schema 99, but FleetFed .* uses schema {tables.SCHEMA}"):
         reopened(store, url, blobs)
 
 

@@ -1,0 +1,66 @@
+"""Track what a member must understand and does not, so that operators see it as too old. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from fleetfed.shared.errors import TooOldError
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire.topics import Broadcast
+
+CARD: Final = "card"
+"""The source of fields in the latest model's card. All other sources are broadcasts."""
+
+
+class UnknownFields:
+    """The must-understand fields in the latest message of each source that this version does not know.
+
+    Attributes:
+        in_plan: Such a field in the last plan, or empty. It does not block the member after that round. Otherwise, no
+            round could open after the operator has turned the new feature off.
+    """
+
+    def __init__(self, verifier: Verifier) -> None:
+        self.in_plan = ""
+        self._verifier = verifier
+        self._found: dict[str, str] = {}
+
+    @contextmanager
+    def reading(self, source: str) -> Iterator[None]:
+        """Read a source's latest message inside, and record a `TooOldError` before it propagates."""
+        self.forget(source)
+        try:
+            yield
+        except TooOldError as error:
+            # A setting of the policy lasts as long as the policy, whichever message it caused to be rejected.
+            if error.unknown != self._verifier.too_old:
+                self.record(source, error.unknown)
+            raise
+
+    def record(self, source: str, unknown: str) -> None:
+        """Record an unknown field in a source's latest message."""
+        self._found[source] = unknown
+        if source == Broadcast.PLAN:
+            self.in_plan = unknown
+
+    def forget(self, source: str) -> None:
+        """Record that a source's message has been replaced."""
+        self._found.pop(source, None)
+
+    def require(self, *sources: str) -> None:
+        """Raise `TooOldError` if the latest message of one of these sources was not understood."""
+        for source in sources:
+            if source in self._found:
+                raise TooOldError(self._found[source])
+
+    @property
+    def blocking(self) -> str:
+        """A field because of which the member is not ready, or empty."""
+        return self._verifier.too_old or next(iter(self._found.values()), "")
+
+    @property
+    def reported(self) -> str:
+        """The field to name to operators, or empty."""
+        return self.blocking or self.in_plan

@@ -1,0 +1,70 @@
+"""Alembic's scripts and the checks of the schema. `tests/integration/test_upgrade.py` kills real migrations."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from alembic.script import ScriptDirectory
+
+from fleetfed.cloud_coordinator.coordinator.storage import migration, tables
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA
+from fleetfed.shared.errors import StorageError
+from fleetfed.shared.system.blobstore import BlobStore
+from tests.cloud_coordinator.coordinator.storage.records import ROUND
+
+
+def add_migration(monkeypatch: pytest.MonkeyPatch, directory: Path, *statements: str) -> None:
+    scripts = Path(shutil.copytree(migration.SCRIPTS, directory / "100% scripts"))
+    (scripts / "versions" / "next.py").write_text(
+        f"from alembic import op\nrevision, down_revision = '{SCHEMA + 1}', '{SCHEMA}'\n"
+        f"def upgrade(): list(map(op.execute, {statements}))"
+    )
+    monkeypatch.setattr(migration, "SCRIPTS", scripts)
+    monkeypatch.setattr(tables, "SCHEMA", SCHEMA + 1)
+    monkeypatch.setattr(tables, "COMPATIBLE_SCHEMA", SCHEMA + 1)
+
+
+def test_scripts_create_the_same_tables_as_a_new_database_has(url: str) -> None:
+    assert ScriptDirectory(str(migration.SCRIPTS)).get_heads() == [str(SCHEMA)]
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+        migration.run_scripts(connection, SCHEMA)
+        context = MigrationContext.configure(connection, opts={"version_table": migration.REVISION.name})
+        assert compare_metadata(context, tables.metadata) == []
+
+
+@pytest.mark.parametrize("failing", ["backup", "script"])
+def test_failed_backup_or_script_leaves_the_database_unchanged(
+    store: CoordinatorStore, url: str, blobs: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    store.open_round(ROUND)
+    store.close()
+    add_migration(monkeypatch, tmp_path, "DROP TABLE rounds", "NONSENSE" if failing == "script" else "SELECT 1")
+    if failing == "backup":
+        (tmp_path / f"schema-{SCHEMA}.db").mkdir()
+    with pytest.raises(StorageError, match="The database is unchanged"):
+        CoordinatorStore(url, blobs)
+    monkeypatch.undo()
+    with closing(CoordinatorStore(url, blobs)) as again:
+        assert again.rounds(limit=9) == [ROUND]
+
+
+def test_older_version_rejects_an_incompatible_schema_but_reads_its_backup(
+    store: CoordinatorStore, url: str, blobs: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.open_round(ROUND)
+    store.add_seal(1, b"s" * 32)
+    store.close()
+    add_migration(monkeypatch, tmp_path, "ALTER TABLE rounds RENAME TO history")
+    CoordinatorStore(url, blobs).close()
+    monkeypatch.undo()
+    with pytest.raises(StorageError, match=f"has schema {SCHEMA + 1}, but .* Run the version that wrote it"):
+        CoordinatorStore(url, blobs)
+    with closing(CoordinatorStore(f"sqlite:///{tmp_path}/schema-{SCHEMA}.db", blobs)) as copy:
+        assert (copy.rounds(limit=9), copy.seal(1)) == ([ROUND], None)
