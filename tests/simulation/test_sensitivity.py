@@ -161,14 +161,14 @@ def _new_seal_key_of_coordinator() -> AbstractContextManager[Any]:
 
 
 def _commits_forgotten() -> AbstractContextManager[Any]:
-    check = CoordinatorStore._check_schema
+    check = CoordinatorStore._prepare_schema
 
-    def forgetful(self: CoordinatorStore) -> None:
-        check(self)
+    def forgetful(self: CoordinatorStore, back_up: Any) -> None:
+        check(self, back_up)
         e, r = tables.exchanges, tables.reveals
         self._write(sa.delete(e).where(~sa.exists().where(r.c.round == e.c.round, r.c.gateway == e.c.gateway)))
 
-    return mock.patch.object(CoordinatorStore, "_check_schema", forgetful)
+    return mock.patch.object(CoordinatorStore, "_prepare_schema", forgetful)
 
 
 def _reveal_made_anew() -> AbstractContextManager[Any]:
