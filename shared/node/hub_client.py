@@ -111,7 +111,7 @@ class HubClient:
             detail = str(table["detail"])[:500]
             if table["error"] == INVALID:
                 return ConfigError(detail)
-            reason = next((each for each in RejectReason if each == table["error"]), RejectReason.UNKNOWN_VERSION)
+            reason = RejectReason(table["error"])
         except (ValueError, KeyError, TypeError):
             return NotReachedError(f"{self.url} responded with HTTP status {status}. See the service's log")
         if reason is RejectReason.OVERLOADED:
