@@ -76,6 +76,10 @@ generated: $(VENV)/.dev ## Regenerate the test vectors, the format list and the 
 	$(BIN)/python tests/vectors/make_formats.py
 	$(BIN)/python docs/generate.py
 
+.PHONY: fixtures
+fixtures: $(VENV)/.dev ## Save this version's messages and state directories, which every later version must read
+	PYTHONPATH=tests/support $(BIN)/python -m tests.vectors.make_release
+
 .PHONY: brokers
 brokers: ## Unpack RabbitMQ and NATS, which slow tests need, into .brokers; SUITE=trixie for newer ones
 	tests/brokers/install.sh $(if $(SUITE),--suite $(SUITE))

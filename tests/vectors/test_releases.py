@@ -1,0 +1,126 @@
+"""Covers the messages and state directories of every release, which ``make_release.py`` wrote."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fleetfed.cloud_coordinator.authority.enrollment.store import EnrollmentStore
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup
+from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
+from fleetfed.device import config as device_config
+from fleetfed.device.participation import consent
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.gateway.config import GatewayConfig
+from fleetfed.gateway.runtime import Gateway
+from fleetfed.shared import config
+from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.data import store as example_store
+from fleetfed.shared.system.state_directory import check_format
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.invitation import parse_invitation
+from fleetfed.shared.trust.store import TrustStore
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.version import VERSION
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import open_body, parse_header
+from tests.vectors import make_formats, make_wire
+
+
+@pytest.fixture(params=sorted(each.name for each in make_formats.RELEASES.iterdir()))
+def release(request: pytest.FixtureRequest) -> Path:
+    return make_formats.RELEASES / request.param
+
+
+@pytest.fixture
+def facts(release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Unpack the fleet, and set the clock to when it stopped."""
+    with tarfile.open(release / "fleet.tar.xz") as archive:
+        archive.extraction_filter = lambda member, _: member
+        archive.extractall(tmp_path)
+    found = json.loads((tmp_path / "facts.json").read_text())
+    monkeypatch.setattr(time, "time_ns", lambda: found["now"] * 10**6)
+    return found
+
+
+def test_a_released_version_has_fixtures_of_its_final_formats() -> None:
+    if make_formats.is_released(VERSION):
+        assert (make_formats.RELEASES / VERSION / "formats.txt").read_text() == make_formats.RECORD.read_text()
+
+
+def test_released_messages_verify_and_encode_to_the_same_bytes(release: Path) -> None:
+    vectors = json.loads((release / "wire.json").read_text())
+    verifier = Verifier("vectors", bytes.fromhex(vectors["authority"]))
+    for name, text in vectors["messages"].items():
+        (kind, _, example), message = make_wire.EXAMPLES[name], bytes.fromhex(text)
+        header = parse_header(message)
+        verifier.header(header, kind=kind, now=header.fields.issued_at)
+        body = open_body(header.fields, message[header.size :])
+        if not isinstance(example, bytes):
+            assert codec.encode(codec.decode(type(example), body, limit=len(body))) == body, name
+
+
+@pytest.mark.parametrize("source", ["state", "backup"])
+async def test_released_coordinator_keeps_history_audit_log_and_privacy_account(
+    tmp_path: Path, facts: dict[str, Any], source: str
+) -> None:
+    settings = CoordinatorConfig.load(tmp_path / "coordinator" / "coordinator.toml")
+    if source == "backup":
+        settings.state.rename(tmp_path / "lost")
+        restore_backup(settings, tmp_path / "backup.tar", now=facts["now"])
+    check_format(settings.state, replaceable=None)
+    runtime = Runtime(settings)
+    try:
+        coordinator, store = runtime.coordinator, runtime.coordinator.context.store
+        second, first = store.rounds(limit=9)
+        assert (first.version, first.privacy_cost["epsilon"]) == (2, facts["epsilon"])
+        assert (second.outcome, bool(coordinator.machine.round)) == (
+            ("", True) if source == "state" else ("lost", False)
+        )
+        assert store.versions(limit=9)[0].sha256.hex() == facts["sha256"]
+        assert [each.rounds for each in coordinator.privacy.account().segments] == [2]
+    finally:
+        await runtime.close()
+    log = read_log(settings.state / LOG)
+    assert not log.problem
+    assert [entry.what for entry in log.entries[:3]] == ["log.begin", "round.start", "round.start"]
+
+
+async def test_released_gateway_resumes_its_secure_round(tmp_path: Path, facts: dict[str, Any]) -> None:
+    settings = config.load(GatewayConfig, tmp_path / "g-north" / "gateway.toml")
+    check_format(settings.state, replaceable=None)
+    gateway = Gateway(settings, Identity.load(settings.identity))
+    await gateway.close()
+    assert gateway.machine.round is not None
+    assert list(gateway.machine.round.record.accepted) == ["d-01"]
+    assert gateway.status()["model_sha256"] == facts["sha256"]
+
+
+def test_released_device_keeps_model_trust_answer_and_ledger(tmp_path: Path, facts: dict[str, Any]) -> None:
+    settings = device_config.load(tmp_path / "d-01" / "device.toml")
+    identity = Identity.load(settings.identity)
+    with closing(DeviceStore(settings.state)) as store:
+        model, answer = store.models[0], store.durable_state().answer
+        store.card(model).check_file(store.model_path(model).read_bytes())
+        assert (model.sha256.hex(), answer and answer.round, store.ledger.spent) == (facts["sha256"], 2, 2)
+    verifier = identity.verifier()
+    assert not TrustStore(settings.state / "trust.bin", identity, verifier).status(facts["now"])["stale"]
+    assert (verifier.policy.minimum_cohort, verifier.too_old) == (2, "")
+    assert not consent.why_paused(tmp_path / "consent.json", required=True, now=facts["now"])
+    assert len(example_store.fingerprints(tmp_path / "examples")) == 1
+
+
+@pytest.mark.usefixtures("facts")
+def test_released_keys_invitation_and_hub_registry_are_readable(tmp_path: Path) -> None:
+    assert "d-01" in {each.id for each in Keyring.load(tmp_path / "keys").members}
+    assert parse_invitation((tmp_path / "invitation").read_text()).token == "secret"
+    with closing(EnrollmentStore(tmp_path / "hub.db")) as hub:
+        assert [each.label for each in hub.tokens()] == ["first"]
