@@ -48,7 +48,7 @@ from fleetfed.device.round.state_machine import DeviceState
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.device.training import decoded
+from fleetfed.device.training import caches
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
@@ -292,7 +292,7 @@ class DeviceRuntime:
         if (readiness := self._readiness.start()) is not None:
             self._executor.on_readiness(readiness)
         self._announce_rest()
-        make_thread(partial(decoded.sweep, self._config, self._ended), name="sweep").start()
+        make_thread(partial(caches.sweep, self._config, self._ended), name="sweep").start()
         self._session.start()
         self._check_certificate()
         self._shared.start()

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.training.decoded import with_cache
+from fleetfed.device.training.caches import with_cache
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import Signals, Trainer, Work
 from fleetfed.shared.data.reading import READING

@@ -15,6 +15,8 @@ from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.feature_store import FeatureStore
+from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.data.reading import READING
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -47,6 +49,9 @@ class TrainingData:
         self._origin: tuple[object, ...] = ()
         self._notes: tuple[str, ...] = ()
         self._problem: tuple[DataProblem, str] | None = None
+        # A function's examples are not on disk, and nothing tells when they are deleted. Their features stay in memory.
+        file = None if config.function else config.features
+        self._features = FeatureCache(FeatureStore(file, config) if file else None)
 
     @READING.timed()
     def read(self, card: ModelCard | None, *, allow_missing: bool = False) -> tuple[Dataset, Dataset]:
@@ -65,6 +70,7 @@ class TrainingData:
         if config.function or origin != self._origin:
             # Old and new examples may not fit into the memory together.
             self._parts, self._problem, self._origin = None, None, origin
+            self._features.reset()
             try:
                 whole = dataset.load(config, card, arrays=self._arrays)
             except ConfigError as error:
@@ -82,6 +88,12 @@ class TrainingData:
             raise DataError(*self._problem)
         assert self._parts is not None
         return self._parts
+
+    def batches(self, card: ModelCard, *, evict: bool = True) -> Batches:
+        """Return the source of batches of the examples that were read last; see `FeatureCache.batches`."""
+        if self._parts is None or self._origin[-1] != card:
+            return uncached
+        return self._features.batches(self._parts[0], card, stamp=self._origin[0], evict=evict)
 
     def at_hand(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the training and the held-out examples; a sensor is read only if that was never done.

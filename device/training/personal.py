@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training.trainer import Evaluated, Floats, InterruptedCheckError
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
@@ -75,6 +76,7 @@ def tune(
     config: PersonalConfig,
     interrupted: Callable[[], bool] = lambda: False,
     module: Any = None,
+    batches: Batches = uncached,
 ) -> Tuned:
     """Tune a copy of a model, and keep it if its score is better, or the same at a lower loss.
 
@@ -84,6 +86,7 @@ def tune(
         config: the ``[personal]`` table.
         interrupted: called before every batch; returns whether to stop.
         module: as for `Model`.
+        batches: reads the examples.
 
     Raises:
         ConfigError: as `personal_tensors`, or there are no held-out examples.
@@ -95,11 +98,11 @@ def tune(
     chosen = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
     # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
     with Model(file, card, module=module) as model:
-        weights = _descend(model, chosen, training, config, interrupted)
+        weights = _descend(model, chosen, training, batches, config, interrupted)
     with Model(file, card, module=module) as model:
-        before = _evaluate(model, holdout, interrupted)
+        before = _evaluate(model, holdout, batches, interrupted)
         model.set_weights(weights)
-        after = _evaluate(model, holdout, interrupted)
+        after = _evaluate(model, holdout, batches, interrupted)
     better = (worse_by(before.score, after.score, card.metric), after.loss) < (0, before.loss)
     if not (better and np.isfinite(after.loss) and np.isfinite(weights).all()):
         return Tuned(file=None, before=before, after=after)
@@ -109,17 +112,24 @@ def tune(
 
 
 def _descend(
-    model: Model, chosen: NDArray[np.bool_], data: Dataset, config: PersonalConfig, interrupted: Callable[[], bool]
+    model: Model,
+    chosen: NDArray[np.bool_],
+    data: Dataset,
+    batches: Batches,
+    config: PersonalConfig,
+    interrupted: Callable[[], bool],
 ) -> Floats:
     """Train the chosen weights by SGD with momentum; return all weights. The file's own optimizers move all layers."""
     weights, velocity = model.get_weights(), np.zeros(chosen.sum(), dtype=np.float32)
-    batches = np.resize(np.random.default_rng(0).permutation(len(data)), (config.batches, model.card.batch))
-    for step, indices in enumerate(batches):
+    order = np.resize(np.random.default_rng(0).permutation(len(data)), (config.batches, model.card.batch))
+    for step, indices in enumerate(order):
         if interrupted():
             raise InterruptedCheckError
         rule = Sgd(live_statistics=False, noise=step)
         w = data.weights(indices)
-        _, gradient = model.gradients(*data.batch(indices), np.ones(len(indices)) if w is None else w, optimizer=rule)
+        _, gradient = model.gradients(
+            *batches(model, data, indices), np.ones(len(indices)) if w is None else w, optimizer=rule
+        )
         # A rate that is too high overflows here, and the result is not kept.
         with np.errstate(over="ignore", invalid="ignore"):
             velocity[:] = _MOMENTUM * velocity - config.learning_rate * gradient[chosen]
@@ -128,13 +138,13 @@ def _descend(
     return weights
 
 
-def _evaluate(model: Model, data: Dataset, interrupted: Callable[[], bool]) -> Evaluated:
+def _evaluate(model: Model, data: Dataset, batches: Batches, interrupted: Callable[[], bool]) -> Evaluated:
     chosen = np.linspace(0, len(data) - 1, min(len(data), _MOST_HELD_OUT)).astype(np.intp)
     parts = []
     for start in range(0, len(chosen), model.card.batch):
         if interrupted():
             raise InterruptedCheckError
         indices = chosen[start : start + model.card.batch]
-        parts.append(model.evaluate(*data.batch(indices), w=data.weights(indices)))
+        parts.append(model.evaluate(*batches(model, data, indices), w=data.weights(indices)))
     total = Evaluation.total(parts)
     return Evaluated(total.loss_sum / len(chosen), total.score_sum / len(chosen), len(chosen))

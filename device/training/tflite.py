@@ -34,6 +34,8 @@ from fleetfed.device.training.trainer import (
 )
 from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset, Indices
+from fleetfed.shared.data.features import Batches, uncached
+from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import ConfigError, DataError, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -104,9 +106,9 @@ class TfliteTrainer:
         """Run the model, as `PredictingTrainer.predict_holdout` specifies."""
         if (parts := self.data.at_hand(task.card)) is None:
             return
-        holdout, model = parts[1], self._model(task)
+        holdout, model, batches = parts[1], self._model(task), self.data.batches(task.card)
         for start in range(0, len(holdout), task.card.batch):
-            x, y = holdout.batch(np.arange(start, min(start + task.card.batch, len(holdout))))
+            x, y = batches(model, holdout, np.arange(start, min(start + task.card.batch, len(holdout))))
             yield model.infer(x), x, y
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
@@ -134,7 +136,11 @@ class TfliteTrainer:
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Measure a version on this device's examples; see `measure`."""
         examples, threads = self.data.for_measuring(card), self._config.run.threads
-        return measure(model, card, examples, threads=threads, interrupted=interrupted, module=self.module)
+        # An old release must not displace the features of the model in training.
+        batches = self.data.batches(card, evict=False)
+        return measure(
+            model, card, examples, threads=threads, interrupted=interrupted, module=self.module, batches=batches
+        )
 
     def measure_without_data(self, card: ModelCard, model: Path) -> Scores:
         """Run a version on random numbers; see `measure`."""
@@ -145,10 +151,10 @@ class TfliteTrainer:
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
         # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
         memory.trim(task.card.parameters)
-        began = time.monotonic()
+        began = time.monotonic() - READING.seconds
         before = self._evaluate(task, holdout, None)
         # The trained model is evaluated in the same way.
-        evaluation = _EVALUATION_MARGIN * (time.monotonic() - began)
+        evaluation = _EVALUATION_MARGIN * (time.monotonic() - READING.seconds - began)
         chosen = _draw(len(training), task)
         steps = _Steps.plan(task, len(chosen))
         delta = self._descend(task, training, chosen, steps, evaluation)
@@ -197,7 +203,7 @@ class TfliteTrainer:
             model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
             kept.restore(model, optimizer, since=task.since, counted=task.counted)
-        batch = task.card.batch
+        batch, batches = task.card.batch, self.data.batches(task.card)
         within = np.arange(batch)
         by_class = class_weights(task.training.class_weight, task.card, training)
         for _ in range(task.training.epochs):
@@ -207,7 +213,7 @@ class TfliteTrainer:
                     break
                 if task.cancelled():
                     raise TrainingCancelledError
-                x, y = training.batch(indices := order[start : start + batch])
+                x, y = batches(model, training, indices := order[start : start + batch])
                 w = weighted(task.card, y, training.weights(indices), by_class)
                 loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)], w=w)
                 if not np.isfinite(loss):
@@ -234,12 +240,12 @@ class TfliteTrainer:
         model = self._model(task)
         if weights is not None:
             model.set_weights(weights)
-        parts = []
+        parts, batches = [], self.data.batches(task.card)
         for start in range(0, len(data), task.card.batch):
             if task.cancelled():
                 raise TrainingCancelledError
             indices = np.arange(start, min(start + task.card.batch, len(data)))
-            parts.append(model.evaluate(*data.batch(indices), w=data.weights(indices)))
+            parts.append(model.evaluate(*batches(model, data, indices), w=data.weights(indices)))
         total = Evaluation.total(parts)
         return Evaluated(_bounded(total.loss_sum / len(data)), _bounded(total.score_sum / len(data)), len(data))
 
@@ -303,6 +309,7 @@ def measure(
     threads: int,
     interrupted: Callable[[], bool],
     module: Any = None,
+    batches: Batches = uncached,
 ) -> Scores:
     """Run a model on examples, or on random numbers if there are none.
 
@@ -312,6 +319,7 @@ def measure(
         threads: number of threads of the runtime.
         interrupted: called before every example; returns whether to stop.
         module: as for `Model`.
+        batches: reads the examples.
 
     Returns:
         The metric of each example; empty without examples, and for a file with neither a graph nor a module.
@@ -331,7 +339,7 @@ def measure(
         if examples is not None and len(examples) and card.measurable:
             with Model(model, card, num_threads=threads, module=module) as runtime:
                 memory.release_clean_pages(card.parameters)
-                output = _evaluate(runtime, examples, interrupted)
+                output = _evaluate(runtime, examples, batches, interrupted)
             scores = output[:, 1]
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, ValueError, RuntimeError) as error:
@@ -341,14 +349,14 @@ def measure(
     return scores
 
 
-def _evaluate(runtime: Model, examples: Dataset, interrupted: Callable[[], bool]) -> Scores:
+def _evaluate(runtime: Model, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]) -> Scores:
     """Return two numbers per example, shape (n, 2): one that is finite if the output is, and the score."""
     chosen = np.linspace(0, len(examples) - 1, min(len(examples), MOST_EXAMPLES)).astype(np.intp)
     found = np.empty((len(chosen), 2))
     for index, example in enumerate(chosen):
         if interrupted():
             raise InterruptedCheckError
-        x, y = examples.batch(np.array([example]))
+        x, y = batches(runtime, examples, np.array([example]))
         if runtime.card.signatures == INFERENCE:
             output = runtime.infer(x, chunk=1)
             found[index] = (

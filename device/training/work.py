@@ -27,6 +27,7 @@ from fleetfed.device.training.trainer import (
 )
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.reading import READING
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
@@ -187,13 +188,14 @@ class Reconstruct:
         holdout, errors = examples[1], []
         if holdout.all_targets.size:
             return None
+        batches = _batches_of(trainer, self.card)
         try:
             with Model(self.model, self.card, module=_module_of(trainer)) as model:
                 for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
                     if signals.cancelled():
                         raise InterruptedCheckError
-                    x = holdout.batch(index[None])[0]
-                    errors.append(anomaly.reconstruction_errors(x, model.infer(x, chunk=1), self.card.inputs[0].std)[0])
+                    x, output = holdout.batch(index[None])[0], model.infer(batches(model, holdout, index[None])[0])
+                    errors.append(anomaly.reconstruction_errors(x, output, self.card.inputs[0].std)[0])
         finally:
             memory.trim(self.card.parameters)
         return np.array(errors)
@@ -212,7 +214,13 @@ class Tune:
         examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
         try:
             return examples and tune(
-                self.model, self.card, examples, self.config, signals.cancelled, _module_of(trainer)
+                self.model,
+                self.card,
+                examples,
+                self.config,
+                signals.cancelled,
+                _module_of(trainer),
+                _batches_of(trainer, self.card),
             )
         finally:
             memory.trim(self.card.parameters)
@@ -220,3 +228,7 @@ class Tune:
 
 def _module_of(trainer: Trainer) -> Any:
     return trainer.module if isinstance(trainer, TfliteTrainer) else None
+
+
+def _batches_of(trainer: Trainer, card: ModelCard) -> Batches:
+    return trainer.data.batches(card, evict=False) if type(trainer) is TfliteTrainer else uncached

@@ -18,7 +18,18 @@ from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import FileFields, ModelCard, Scaling, Task, TensorKind, file_fields, main_output
+from fleetfed.shared.model.card import (
+    BASE_SIGNATURES,
+    SIGNATURES,
+    Features,
+    FileFields,
+    ModelCard,
+    Scaling,
+    Task,
+    TensorKind,
+    file_fields,
+    main_output,
+)
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
@@ -26,10 +37,11 @@ from fleetfed.shared.wire import limits
 if TYPE_CHECKING:
     import keras
 
+    from fleetfed.models.builder.base import Base
     from fleetfed.models.builder.programs import Programs
     from fleetfed.shared.aggregate.statistics import Statistics
 
-VERSION = 7
+VERSION = 8
 """Of the builder: raised whenever it would build another file from the same model."""
 DEFAULT_BATCH = 16
 
@@ -94,6 +106,7 @@ def build(
             TensorFlow or a TFLite runtime is not installed, or the file does not match the Keras model.
     """
     version = require_tensorflow()
+    from fleetfed.models.builder.base import find_base
     from fleetfed.models.builder.convert import convert
     from fleetfed.models.builder.frozen import KINDS, store
     from fleetfed.models.builder.layout import cut
@@ -128,11 +141,14 @@ def build(
         _check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):
             tell(f"Note: {note}")
+        base, verdict = find_base(programs)
+        if verdict:
+            tell(f"The frozen base {verdict}.")
         operations = len(programs.train.operations)
         tell(f"Converting {name}: {operations:,} operations and their gradients …")
-        data, slots = convert(programs, clip=clip)
+        data, slots = convert(programs, clip=clip, base=base)
         builder = f"fleetfed {VERSION}, tensorflow {version}"
-        card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
+        card = _with_base(_card(programs, name, class_names, clip, file_fields(data, slots), builder), base, data)
         if standardize is not None:
             card = replace(card, inputs=(raw,))
         tell("Comparing the file with Keras …")
@@ -149,7 +165,7 @@ def build(
     if frozen == "float32":
         return replace(built, notes=notes)
     data, slots = store(data, slots, frozen)
-    smaller = _with_weights(data, replace(card, **file_fields(data, slots)), flat)
+    smaller = _with_weights(data, _with_base(replace(card, **file_fields(data, slots)), base, data), flat)
     verify_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
     return replace(smaller, notes=notes)
 
@@ -167,6 +183,15 @@ def _describe_input(
             "one distinct name per value"
         )
     return replace(card, inputs=(first, *card.inputs[1:]))
+
+
+def _with_base(card: ModelCard, base: Base | None, data: bytes) -> ModelCard:
+    from fleetfed.models.builder.signature_hash import signature_hash
+
+    if base is None:
+        return card
+    features = Features(size=base.size, inputs=base.inputs, sha256=signature_hash(data, "base"))
+    return replace(card, features=features, signatures=tuple(sorted(SIGNATURES + BASE_SIGNATURES)))
 
 
 def _with_weights(data: bytes, card: ModelCard, flat: NDArray[np.float32]) -> BuiltModel:

@@ -64,6 +64,9 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
 
 
 def _facts(programs: Programs) -> dict[str, Any]:
+    from fleetfed.models.builder.base import find_base
+
+    verdict = find_base(programs)[1]
     outputs, sizes = programs.objective.outputs, Counter[bool]()
     for piece in programs.pieces:
         sizes[piece.kind is TensorKind.TRAINED] += math.prod(piece.shape)
@@ -86,5 +89,6 @@ def _facts(programs: Programs) -> dict[str, Any]:
         "trained": sizes[True],
         "statistics": sizes[False],
         "frozen": weights - sizes.total(),
+        **({"frozen_base": verdict} if verdict else {}),
         "weights_bytes": _FLOAT32 * weights,
     }

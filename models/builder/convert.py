@@ -14,6 +14,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.flatfile import rework
 from fleetfed.models.builder.layout import Piece
 from fleetfed.models.builder.problems import CannotBuildError, Problem
@@ -26,12 +27,13 @@ from fleetfed.shared.model.table import FLOAT32, TensorSlot
 _TRIES = 4
 
 
-def convert(programs: Programs, *, clip: bool) -> tuple[bytes, tuple[TensorSlot, ...]]:
+def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tuple[bytes, tuple[TensorSlot, ...]]:
     """Convert a traced model.
 
     Args:
         programs: the model's traced programs.
         clip: whether the training signatures can clip gradients.
+        base: the frozen base that gets its own signature, or None.
 
     Returns:
         The .tflite with sentinels for weights, and the position of each weight in it.
@@ -43,7 +45,7 @@ def convert(programs: Programs, *, clip: bool) -> tuple[bytes, tuple[TensorSlot,
     reason = ""
     for seed in range(_TRIES):
         sentinels = _sentinels(programs.pieces, seed)
-        data = rework(_run_converter(programs, Signatures(programs, sentinels, clip=clip)))
+        data = rework(_run_converter(programs, Signatures(programs, sentinels, clip=clip, base=base)))
         try:
             return data, locate(data, [piece.name for piece in programs.pieces], sentinels)
         except ConfigError as error:

@@ -12,13 +12,14 @@ import tensorflow as tf
 
 from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.shared.model.arrays import identifier
-from fleetfed.shared.model.card import Input
+from fleetfed.shared.model.card import FEATURES, Input
 from fleetfed.shared.model.table import FLOAT32, INT32
 
 Tensor = Any
 
 RESERVED = frozenset(
     {"y", "w", "mu", "step", "rate", "fresh", "decay", "keep", "take", "live", "clip", "keep2", "take2", "floor"}
+    | {FEATURES}
 )
 """Names that the signatures of a file give to something else than an input."""
 

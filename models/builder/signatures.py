@@ -8,6 +8,12 @@
 - ``get_weights() -> w000, ...`` and ``set_weights(w000, ...) -> parameters`` (their number), in the table's order
 - ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state, of trained tensors
 
+A model with a frozen `Base` has two more. Its ``head``, ``evaluate`` and training signatures take ``base_features``,
+and only those inputs that they still need.
+
+- ``base(inputs [1, ...]) -> base_features [1, size]``
+- ``head(inputs, base_features [n, size])``: the results of ``infer``
+
 `fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` has the rule of a step
 and its numbers. ``live`` exists only with batch normalization, ``clip`` only where it was asked for. Each number has
 the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
@@ -26,12 +32,14 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.node import Part
 from fleetfed.models.builder.noise import UniformNoise
 from fleetfed.models.builder.objective import real_examples, total
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
-from fleetfed.shared.model.card import TensorKind
+from fleetfed.models.builder.trace import Program
+from fleetfed.shared.model.card import FEATURES, TensorKind
 
 Tensor = Any
 
@@ -46,9 +54,13 @@ class Signatures:
         programs: the model's traced programs.
         values: first values of the variables, one array per piece.
         clip: whether the training signatures can clip gradients.
+        base: the frozen base that gets its own signature, or None.
     """
 
-    def __init__(self, programs: Programs, values: Sequence[NDArray[np.float32]], *, clip: bool) -> None:
+    def __init__(
+        self, programs: Programs, values: Sequence[NDArray[np.float32]], *, clip: bool, base: Base | None = None
+    ) -> None:
+        self._base = base
         self._programs = programs
         self._pieces = programs.pieces
         self._clip = clip
@@ -72,7 +84,10 @@ class Signatures:
         weights = {f"w{place:03}": _spec(f"w{place:03}", value) for place, value in enumerate(self._theta)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
-        examples = self._programs.objective.specs
+        inputs = self._programs.interface.feeds
+
+        def examples(count: int | None) -> list[Any]:
+            return self._after_base(self._programs.objective.specs(count))
 
         def function(name: str, body: Callable[..., Any], *specs: Any, **named: Any) -> Any:
             def signature(*feeds: Any, **named: Any) -> Any:
@@ -82,8 +97,8 @@ class Signatures:
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
         batch, adam = examples(self._programs.batch), dict.fromkeys(_ADAM, number)
-        return [
-            function("infer", self._infer, *self._programs.interface.feeds(None)),
+        functions = [
+            function("infer", self._infer, *inputs(None)),
             function("evaluate", self._evaluate, *examples(None)),
             function("train_sgd", self._train, *batch, **numbers),
             function("train_adam", self._train, *batch, **numbers, **adam),
@@ -92,6 +107,26 @@ class Signatures:
             function("get_slots", self._get_slots),
             function("set_slots", self._set_slots, **slots),
         ]
+        if self._base:
+            functions.append(function("base", self._features, *inputs(1)))
+            functions.append(function("head", self._infer_head, *self._after_base(inputs(None))))
+        return functions
+
+    def _after_base(self, specs: list[Any]) -> list[Any]:
+        """Replace the specs of the inputs that only the base takes by that of its features."""
+        if self._base is None:
+            return specs
+        unused = {each.name for each in self._programs.interface.inputs} - set(self._base.inputs)
+        features = tf.TensorSpec((specs[0].shape[0], self._base.size), name=FEATURES)
+        return [*(spec for spec in specs if spec.name not in unused), features]
+
+    def _head(self, program: Program, feeds: Sequence[Tensor]) -> tuple[Program, list[Tensor], list[Tensor]]:
+        """Return what follows the base in a program, its feeds with None for unused inputs, and the base's tensors."""
+        if self._base is None:
+            return program, list(feeds), []
+        given = iter(feeds[:-1])
+        inputs = [next(given) if each.name in self._base.inputs else None for each in self._programs.interface.inputs]
+        return program.after(self._base.names), [*inputs, *given], self._base.split(feeds[-1])
 
     def _read(self, weight: int) -> Tensor:
         """Return a whole weight, put together from its parts."""
@@ -108,20 +143,30 @@ class Signatures:
         return [(self._theta[place].read_value, *self._pieces[place].rows) for place in places]  # type: ignore[misc]
 
     def _infer(self, *feeds: Tensor) -> dict[str, Tensor]:
-        outputs = Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds)
+        return self._named(Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds))
+
+    def _features(self, *feeds: Tensor) -> dict[str, Tensor]:
+        assert self._base is not None
+        replay = Replay(self._programs.infer.before(self._base.names), self._read, constant=True)
+        return {FEATURES: self._base.join(replay.forward(*feeds))}
+
+    def _infer_head(self, *given: Tensor) -> dict[str, Tensor]:
+        program, feeds, features = self._head(self._programs.infer, given)
+        return self._named(Replay(program, self._read, split=self._split).forward(*feeds, *features))
+
+    def _named(self, outputs: Sequence[Tensor]) -> dict[str, Tensor]:
         names = [each.name for each in self._programs.objective.outputs]
         return dict(zip(names if len(names) > 1 else ["scores"], outputs, strict=True))
 
-    def _evaluate(self, *feeds: Tensor) -> dict[str, Tensor]:
+    def _evaluate(self, *given: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
-        results, count = (
-            Replay(self._programs.judge, self._read, split=self._split).forward(*feeds),
-            len(objective.heads),
-        )
+        program, feeds, features = self._head(self._programs.judge, given)
+        results, count = Replay(program, self._read, split=self._split).forward(*feeds, *features), len(objective.heads)
         return objective.evaluation(objective.named(feeds), results[:count], results[count:])
 
-    def _train(self, *feeds: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
+    def _train(self, *given: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
+        program, feeds, features = self._head(self._programs.train, given)
         batch = objective.named(feeds)
         numbers = {name: tf.reshape(value, []) for name, value in numbers.items()}
         real = real_examples(batch)
@@ -135,10 +180,8 @@ class Signatures:
             old = self._theta[place].read_value()
             return self._theta[place].assign(old + numbers["live"] * (value - old), read_value=False)
 
-        replay = Replay(
-            self._programs.train, self._read, move, mask=mask, noise=UniformNoise(numbers["step"]), split=self._split
-        )
-        terms = replay.forward(*feeds, *([numbers["live"]] if self._programs.live else []))
+        replay = Replay(program, self._read, move, mask=mask, noise=UniformNoise(numbers["step"]), split=self._split)
+        terms = replay.forward(*feeds, *([numbers["live"]] if self._programs.live else []), *features)
         shares = objective.shares(batch, terms)
         replay.backward(shares, update)
         return {"loss": total(terms, shares)}

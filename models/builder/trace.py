@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
@@ -42,6 +43,8 @@ class Program:
         specs: `tf.TensorSpec` of each input that is not captured.
         scans: recurrent layers, by the name of the function whose call stands for each.
     """
+
+    _whole: Program | None = None
 
     def __init__(
         self,
@@ -87,6 +90,31 @@ class Program:
         program._set_up(program._alive, inputs, outputs, {}, frozenset())
         return program
 
+    def before(self, names: Sequence[str]) -> Program:
+        """Return the part that computes these tensors from the same inputs."""
+        part, tensors = copy.copy(self), self.tensors
+        part.outputs = [tensors[name] for name in names]
+        part.operations = part._needed([op for op in self.operations if op.outputs])
+        return part
+
+    def after(self, names: Sequence[str]) -> Program:
+        """Return the part that is left if these tensors are given, as further inputs."""
+        part = copy.copy(self)
+        part._whole, part.inputs = self, [*self.inputs, *names]
+        part.operations = part._needed(self.operations)
+        return part
+
+    @property
+    def tensors(self) -> dict[str, Tensor]:
+        """The results of the operations, in order and by name."""
+        return {tensor.name: tensor for operation in self.operations for tensor in operation.outputs}
+
+    @property
+    def taken(self) -> set[str]:
+        """Names of the tensors that an operation reads, or that the program returns."""
+        read = (tensor for op in self.operations if op.type not in RANDOM for tensor in op.inputs)
+        return {tensor.name for tensor in (*read, *self.outputs)}
+
     @cached_property
     def functions(self) -> dict[str, functions.Definition]:
         """Definitions of the functions that the operations call, by their names."""
@@ -104,7 +132,7 @@ class Program:
         self.inputs = [tensor.name for tensor in inputs]
         self.outputs = outputs
         self.trainable = trainable
-        self.operations = self._needed(graph)
+        self.operations = self._needed(graph.get_operations())
         assigned = {self.slot(op) for op in self.operations if op.type.startswith("Assign")}
         # A moving statistic has changed by the backward pass, so its value is kept like data-dependent ones.
         self.data = {op.outputs[0].name for op in self.operations if op.type == READ and self.slot(op) in assigned}
@@ -117,9 +145,9 @@ class Program:
                 self.data.update(tensor.name for tensor in operation.outputs)
         self.activate([False] * len(inputs))
 
-    def _needed(self, graph: Any) -> list[Operation]:
-        every = graph.get_operations()
-        todo = [tensor.op for tensor in self.outputs]
+    def _needed(self, every: Sequence[Operation]) -> list[Operation]:
+        given = set(self.inputs)
+        todo = [tensor.op for tensor in self.outputs if tensor.name not in given]
         todo += [op for op in every if op.type.startswith("Assign") and self.slot(op) >= 0]
         needed = set()
         while todo:
@@ -127,7 +155,7 @@ class Program:
             if operation not in needed:
                 needed.add(operation)
                 if operation.type not in RANDOM:
-                    todo += [tensor.op for tensor in operation.inputs]
+                    todo += [tensor.op for tensor in operation.inputs if tensor.name not in given]
         return [op for op in every if op in needed and op.type != "Placeholder"]
 
     def activate(self, inputs: Iterable[bool]) -> Program:
@@ -154,6 +182,8 @@ class Program:
     @cached_property
     def batched(self) -> Collection[str]:
         """Names of the tensors whose first axis holds the examples, which a second trace with one more shows."""
+        if self._whole is not None:
+            return self._whole.batched
         larger = [
             tf.TensorSpec((spec.shape[0] + 1, *spec.shape[1:]), spec.dtype) if spec.shape.rank else spec
             for spec in self.specs

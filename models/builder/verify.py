@@ -130,9 +130,9 @@ class _Verification:
     def _judge(self, built: Model) -> None:
         x, y = self._examples(0)
         outputs, loss, score = reference.judgment(self._objective, loss_feeds(self._card, x, y, None))
-        inferred = built.infer(x)
-        for each, output in zip(self._card.outputs, outputs, strict=True):
-            self._check("the output", part_of(inferred, each.name), output)
+        for inferred in map(built.infer, [x, built.after_base(x)] if self._card.features else [x]):
+            for each, output in zip(self._card.outputs, outputs, strict=True):
+                self._check("the output", part_of(inferred, each.name), output)
         found = built.evaluate(x, y)
         self._check("the evaluated loss", found.loss_sum, loss)
         # A score within rounding of its neighbor may fall on either side.

@@ -68,7 +68,9 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
         data: that file.
         card: the card of the file that it was made from.
     """
-    return replace(card, kinds=(), clips=False, signatures=INFERENCE, **file_fields(data, constants(data)))
+    return replace(
+        card, kinds=(), clips=False, features=None, signatures=INFERENCE, **file_fields(data, constants(data))
+    )
 
 
 def _keep(model: Any, signature: Any) -> None:

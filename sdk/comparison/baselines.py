@@ -13,6 +13,7 @@ from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import InitialModel, Round
 from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Training
@@ -55,6 +56,7 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
     The shuffled epochs and the optimizer's state continue from one stage to the next.
     """
     rng, card, order = np.random.default_rng(seed), initial.card, np.empty(0, dtype=np.int64)
+    batches = FeatureCache().batches(data, card)
     with initial.open() as model:
         for examples, training in stages:
             while len(order) < examples:
@@ -62,7 +64,7 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
             chosen, order = np.split(order, [examples])
             optimizer, by_class = rule_of(training, noise=0), class_weights(training.class_weight, card, data)
             for start in range(0, examples, card.batch):
-                x, y = data.batch(rows := chosen[start : start + card.batch])
+                x, y = batches(model, data, rows := chosen[start : start + card.batch])
                 w = weighted(card, y, data.weights(rows), by_class)
                 model.train_epoch(x, y, optimizer=optimizer, order=np.arange(len(rows)), w=w)
             yield model

@@ -218,7 +218,10 @@ def simulate(
             return run
     workers = workers or os.cpu_count() or 1
     with ExitStack() as stack:
-        blobs = BlobStore(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-"))))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
+        if run.card.features:
+            devices = [_with_cache(each, directory / f"features-{at}.db") for at, each in enumerate(devices)]
+        blobs = BlobStore(directory / "blobs")
         store = stack.enter_context(closing(CoordinatorStore("sqlite://", blobs)))
         if not isinstance(executor, Mapping):
             executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
@@ -276,6 +279,11 @@ def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults:
         SimulatedDevice(id=name, data=DataSource.of(each, defaults, name=name), labels=labels.get(name, {}))
         for name, each in named.items()
     ]
+
+
+def _with_cache(device: SimulatedDevice, file: Path) -> SimulatedDevice:
+    """Give a device a file for its features. A worker on another machine lacks the directory, and uses its memory."""
+    return replace(device, data=replace(device.data, config=replace(device.data.config, features=file)))
 
 
 def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:

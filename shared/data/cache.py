@@ -17,7 +17,7 @@ from typing import Final
 from fleetfed.shared.data import store
 from fleetfed.shared.model.arrays import Array
 
-_RESERVE: Final = 256 << 20
+RESERVE: Final = 256 << 20
 """Bytes of the disk that stay free for models and updates."""
 
 
@@ -51,7 +51,7 @@ class Cache:
         arrays = decode()
         with suppress(OSError):
             self._root.mkdir(mode=0o700, exist_ok=True)
-            if shutil.disk_usage(self._root).free > _RESERVE:
+            if shutil.disk_usage(self._root).free > RESERVE:
                 data = store.pack(arrays)
                 path.write_bytes(zlib.crc32(data).to_bytes(4) + data)
         return arrays

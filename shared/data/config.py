@@ -42,7 +42,9 @@ class DataConfig:
         max_examples: The maximum number of examples. This is a constant, not a setting.
         allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
         cache: The directory for decoded files. This is not a setting.
-        max_mib: The memory limit for the data, in MiB. A larger source yields its newest examples.
+        features: The file for the outputs of a frozen base. This is not a setting.
+        max_mib: The memory limit for the data, in MiB. A larger source yields its newest examples. The same limit
+            applies to each cache on disk.
     """
 
     path: Path | None = None
@@ -62,6 +64,7 @@ class DataConfig:
     max_examples: int = field(default=10_000_000, metadata=INTERNAL)
     allow_missing: bool = field(default=False, metadata=INTERNAL)
     cache: Path | None = field(default=None, metadata=INTERNAL)
+    features: Path | None = field(default=None, metadata=INTERNAL)
     max_mib: Annotated[int, Range(1, 1 << 20)] = 512
 
     def __post_init__(self) -> None:

@@ -45,9 +45,11 @@ class Dataset:
         columns: names of the table columns that the inputs were read from, in order.
         target_dtype: the dtype in which a model takes ``y``; by default its own.
         w: sample weights as `Model` takes them, or None.
+        origins: as in `Content`.
 
     Attributes:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
+        all_origins: the origins of the whole data set.
         scales, names, notes, columns: as given.
     """
 
@@ -62,9 +64,10 @@ class Dataset:
         columns: tuple[str, ...] = (),
         target_dtype: DTypeLike | None = None,
         w: Array | None = None,
+        origins: Fingerprints | None = None,
     ) -> None:
         self.all_inputs = x if isinstance(x, Mapping) else {name: x[name] for name in x.dtype.names or ()} or {"x": x}
-        self.all_targets, self.all_weights = y, w
+        self.all_targets, self.all_weights, self.all_origins = y, w, origins
         self.scales, self.names, self.notes, self.columns = scales, names, notes, columns
         self._target_dtype = y.dtype if target_dtype is None else target_dtype
         self._rows: Indices | None = None
@@ -88,8 +91,12 @@ class Dataset:
         Examples are scaled float32, or int32 for words and categories, shape (k, ...); a structured array for several
         inputs.
         """
-        rows = indices if self._rows is None else self._rows[indices]
+        rows = self.rows(indices)
         return self._inputs(rows, _scaled), self._targets(rows)
+
+    def rows(self, indices: Indices) -> Indices:
+        """Return the positions of the chosen examples in the whole data set."""
+        return indices if self._rows is None else self._rows[indices]
 
     def weights(self, indices: Indices | None = None) -> Array | None:
         """Return the sample weights of the chosen examples, by default of all; None if the data has no weights."""
@@ -109,6 +116,7 @@ class Dataset:
             columns=self.columns,
             target_dtype=self._target_dtype,
             w=self.all_weights,
+            origins=self.all_origins,
         )
         subset._rows = indices.astype(np.int32) if self._rows is None else self._rows[indices]
         return subset
@@ -202,6 +210,7 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
         columns=content.columns,
         target_dtype=targets.dtype_of(y),
         w=w,
+        origins=content.origins,
     )
 
 

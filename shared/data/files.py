@@ -59,12 +59,14 @@ class Content(NamedTuple):
         y: their labels, as they were written; a structured array for several outputs; None for none.
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
         w: their sample weights; a structured array for weights by output; None for none.
+        origins: for each example, the entry of `sources.read_fingerprints` that it comes from; None if unknown.
     """
 
     x: dict[str, Array]
     y: Array | None
     columns: tuple[str, ...] = ()
     w: Array | None = None
+    origins: Fingerprints | None = None
 
     @property
     def nbytes(self) -> int:
@@ -73,8 +75,8 @@ class Content(NamedTuple):
 
     def map(self, change: Callable[[Array], Array]) -> Content:
         """Return the content with a change applied to each array."""
-        y, w = (None if part is None else change(part) for part in (self.y, self.w))
-        return Content({name: change(part) for name, part in self.x.items()}, y, self.columns, w)
+        y, w, origins = (None if part is None else change(part) for part in (self.y, self.w, self.origins))
+        return Content({name: change(part) for name, part in self.x.items()}, y, self.columns, w, origins)
 
     def newest(self, intake: Intake) -> Content:
         """Return the last examples that fit into the memory; raise as `count`."""

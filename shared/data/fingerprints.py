@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,18 @@ Fingerprints = NDArray[np.uint32]
 _BLOCK: Final = 1 << 16
 _COPIES: Final = 8
 """Copies of an example that get the same draw."""
+
+
+class SourcedBatch(NamedTuple):
+    """The named arrays of some examples, and for each the fingerprint of the record that it comes from."""
+
+    arrays: dict[str, Array]
+    origins: Fingerprints
+
+
+def of_records(records: Iterable[object]) -> Fingerprints:
+    """Return the fingerprints of values that identify examples, such as a file's path, size and modification time."""
+    return np.fromiter((zlib.crc32(repr(each).encode()) for each in records), dtype=np.uint32)
 
 
 def of_rows(blocks: Iterable[Array]) -> Fingerprints:

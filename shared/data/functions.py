@@ -17,6 +17,7 @@ import numpy as np
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays
+from fleetfed.shared.data.fingerprints import SourcedBatch
 from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -24,6 +25,7 @@ from fleetfed.shared.model.arrays import Array, by_position
 from fleetfed.shared.system import progress
 from fleetfed.shared.system.plugins import load_function
 
+_ORIGINS: Final = ("origins", "")
 _MOST_EMPTY: Final = 1000
 """Batches without examples, one after the other, after which a sensor has no more."""
 _ENDLESS: Final = 100
@@ -111,7 +113,10 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
         progress.advance()
         empty += 1
         try:
-            batch = as_content(item, config, targets, where)
+            arrays, origins = item if isinstance(item, SourcedBatch) else (item, None)
+            batch = as_content(arrays, config, targets, where)
+            if targets.card and targets.card.features:
+                batch = batch._replace(origins=origins)
             examples = count(batch, where)
         except DataError as error:
             # It probably has as many examples as the batch before it.
@@ -132,6 +137,7 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
 
 def _parts(batch: Content) -> dict[tuple[str, str], Array]:
     parts = {("x", name): part for name, part in batch.x.items()} | {("y", ""): batch.y, ("w", ""): batch.w}
+    parts[_ORIGINS] = batch.origins
     return {key: part for key, part in parts.items() if part is not None}
 
 
@@ -160,7 +166,7 @@ class _Window:
             data += part.astype(dtype, copy=False).tobytes()
             self._parts[key] = data, dtype, shape
         self.seen, self.held = self.seen + len(part), self.held + len(part)
-        self.size = sum(len(data) for data, _, _ in self._parts.values()) // self.held
+        self.size = sum(len(data) for key, (data, _, _) in self._parts.items() if key != _ORIGINS) // self.held
         # Dropping moves all other examples, so it is not done for each batch.
         if (surplus := intake.surplus(self.held, self.size)) > self.held // 16:
             self.drop(surplus)
@@ -179,7 +185,7 @@ class _Window:
             key: np.frombuffer(data, dtype).reshape(-1, *shape) for key, (data, dtype, shape) in self._parts.items()
         }
         x = {name: part for (kind, name), part in arrays.items() if kind == "x"}
-        return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")))
+        return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")), arrays.get(_ORIGINS))
 
 
 def column_names(value: object) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from fleetfed.shared.data import functions
 from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
+from fleetfed.shared.data.fingerprints import SourcedBatch, of_records
 from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -106,7 +107,7 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
             if not part.get("more"):
                 return
 
-    def newest_first() -> Iterator[dict[str, Array]]:
+    def newest_first() -> Iterator[SourcedBatch]:
         examples = files = padded = 0
         for entry in reversed(entries):
             try:
@@ -114,7 +115,8 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
                     x, label = part["x"][::-1], np.array(entry[0].parts[0], dtype=widest)
                     x = x[: len(x) - intake.surplus(examples + len(x), x[0].nbytes + labeled * label.nbytes)]
                     examples, padded = examples + len(x), padded + bool(part.get("padded"))
-                    yield {config.x: x} | ({config.y: np.full(len(x), label)} if labeled else {})
+                    arrays = {config.x: x} | ({config.y: np.full(len(x), label)} if labeled else {})
+                    yield SourcedBatch(arrays, of_records([entry]).repeat(len(x)))
                     if intake.is_full:
                         break
                 files += 1

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
-
 from fleetfed.shared.data import files, functions, media, records, store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
-from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.fingerprints import Fingerprints, of_records
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import DataError
@@ -70,8 +67,7 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
             if store.is_store(path):
                 return store.fingerprints(path)
             if path.is_dir():
-                entries = (entry for entry in media.listing(path) if media.is_media(entry[0]))
-                return np.fromiter((zlib.crc32(repr(entry).encode()) for entry in entries), dtype=np.uint32)
+                return of_records(entry for entry in media.listing(path) if media.is_media(entry[0]))
             if records.is_records(path):
                 return records.read_fingerprints(config, path)
             return files.read_fingerprints(path)

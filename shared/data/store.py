@@ -11,7 +11,6 @@ import math
 import os
 import sqlite3
 import time
-import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,7 +19,7 @@ from typing import Any, Final
 import msgpack
 import numpy as np
 
-from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.fingerprints import Fingerprints, SourcedBatch, of_records
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
@@ -72,7 +71,7 @@ def oldest_kept(connection: sqlite3.Connection) -> float:
     return float(time.time() - days * _DAY) if days else -math.inf
 
 
-def batches(directory: Path, intake: Intake) -> Iterator[dict[str, Array]]:
+def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
     """Yield the examples that have not expired, oldest first, as the arrays that an ``.npz`` would have.
 
     Raises:
@@ -82,7 +81,7 @@ def batches(directory: Path, intake: Intake) -> Iterator[dict[str, Array]]:
         # Examples that are added meanwhile are left for the next reading, which therefore ends.
         oldest = oldest_kept(connection)
         [(end,)] = connection.execute("SELECT max(id) FROM examples WHERE +time >= ?", (oldest,)).fetchall()
-        query = "SELECT id, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
+        query = "SELECT id, time, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
         last, found, count = 0, 0, 1
         corrupt = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
         while last < min(end or 0, found + _LONGEST_GAP):
@@ -92,21 +91,22 @@ def batches(directory: Path, intake: Intake) -> Iterator[dict[str, Array]]:
                 if getattr(error, "sqlite_errorname", "") != "SQLITE_CORRUPT":
                     raise
                 # Single steps find the end of a corrupt page.
-                rows, count = [(last + 1, b"")] * (count == 1), 1
+                rows, count = [(last + 1, 0, b"")] * (count == 1), 1
             else:
                 # A corrupt id ends a query early.
                 last += not rows
             examples = []
-            for number, packed in rows:
+            for number, added, packed in rows:
                 last = max(number, last + 1)
                 try:
-                    examples.append(unpack(packed))
+                    examples.append((unpack(packed), (number, added)))
                     found, count = last, min(count + 1, 1 + _BATCH_BYTES // len(packed))
                 except ValueError:
                     intake.skip(corrupt)
-            for form, group in itertools.groupby(examples, lambda each: {name: a.shape for name, a in each.items()}):
-                alike = list(group)
-                yield {name: np.stack([each[name] for each in alike]) for name in form}
+            for form, group in itertools.groupby(examples, lambda each: {key: a.shape for key, a in each[0].items()}):
+                alike, records = zip(*group, strict=True)
+                arrays = {name: np.stack([each[name] for each in alike]) for name in form}
+                yield SourcedBatch(arrays, of_records(records))
     if not last:
         raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
 
@@ -127,8 +127,7 @@ def _select(directory: Path, columns: str) -> Fingerprints:
 
         def run(hint: str) -> Fingerprints:
             query = f"SELECT {columns} FROM examples {hint} WHERE time >= ?"  # noqa: S608 - constants
-            rows = connection.execute(query, (oldest_kept(connection),))
-            return np.fromiter((zlib.crc32(repr(row).encode()) for row in rows), dtype=np.uint32)
+            return of_records(connection.execute(query, (oldest_kept(connection),)))
 
         try:
             return run("")

@@ -36,6 +36,11 @@ SIGNATURES = (
 """Every file has these."""
 INFERENCE = ("infer",)
 """A file without the training functions has these; see `fleetfed model export`."""
+BASE_SIGNATURES = ("base", "head")
+"""A file with `Features` has these too."""
+FEATURES = "base_features"
+"""The name of a frozen base's outputs, in signatures and in structured arrays of examples."""
+MOST_FEATURES = 1 << 18
 
 _MOST_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
@@ -214,6 +219,21 @@ class Output:
             raise _malformed(f"the padding of output {self.name!r} matches no input")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Features:
+    """The outputs of a frozen base that has its own signature. Training and evaluation take them as their input.
+
+    Attributes:
+        size: the number of float32 values for one example.
+        inputs: the names of the model's inputs that training and evaluation take in addition.
+        sha256: the hash of the base's operators and weights. It does not depend on the head.
+    """
+
+    size: Annotated[int, Range(1, MOST_FEATURES)]
+    inputs: Annotated[tuple[_Text, ...], Length(0, 16)] = ()
+    sha256: Annotated[bytes, Length(32, 32)]
+
+
 def main_output(outputs: Sequence[Output]) -> Output:
     """Return the first output that has classes, else the first that learns."""
     return min(outputs, key=lambda each: (not each.classes, each.task is Task.NONE))
@@ -265,6 +285,7 @@ class ModelCard:
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
         outputs: what the model returns and learns.
+        features: the outputs of its frozen base, if devices cache them.
         metrics: those that the model was compiled with, except its own. Rounds report them by default.
         batch: number of examples in one training step, fixed in the file.
         batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
@@ -284,6 +305,7 @@ class ModelCard:
     file_bytes: Annotated[int, Range(1, limits.MAX_BLOB)]
     inputs: Annotated[tuple[Input, ...], Length(0, 16)]
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
+    features: Features | None = field(default=None, metadata=codec.SPARSE)
     metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)
     batch: Annotated[int, Range(1, 65_536)]
     batchwise: bool = field(default=False, metadata=codec.SPARSE)
@@ -395,6 +417,11 @@ class ModelCard:
             output.validate(self.inputs)
         if self.kinds and len(self.kinds) != len(self.tensors):
             raise _malformed(f"`kinds` has length {len(self.kinds)}, expected {len(self.tensors)} (one per tensor)")
+        if self.features and not (
+            set(BASE_SIGNATURES) <= set(self.signatures)
+            and set(self.features.inputs) <= {each.name for each in self.inputs}
+        ):
+            raise _malformed("`features` needs the signatures base and head, and may name only the model's inputs")
         known = self.signatures == INFERENCE or set(SIGNATURES) <= set(self.signatures)
         if self.signatures and not (self.inputs and known):
             raise _malformed(f"the signatures {self.signatures} are incomplete, or the model has no inputs")

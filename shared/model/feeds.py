@@ -9,8 +9,21 @@ import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.card import ModelCard, Output, Task, target_feeds, weight_feeds
+from fleetfed.shared.model.card import FEATURES, Input, ModelCard, Output, Task, target_feeds, weight_feeds
 from fleetfed.shared.model.scores import target_of
+
+
+def has_features(card: ModelCard, x: Array) -> bool:
+    """Return whether examples have passed the model's frozen base already."""
+    return card.features is not None and FEATURES in (x.dtype.names or ())
+
+
+def _inputs(card: ModelCard, x: Array) -> tuple[Input, ...]:
+    """Return the inputs that these examples must have."""
+    if card.features is None or not has_features(card, x):
+        return card.inputs
+    others = (each for each in card.inputs if each.name in card.features.inputs)
+    return *others, Input(name=FEATURES, shape=(card.features.size,))
 
 
 def check_examples(card: ModelCard, x: Array) -> None:
@@ -19,8 +32,8 @@ def check_examples(card: ModelCard, x: Array) -> None:
     Raises:
         ConfigError: they do not.
     """
-    inputs = card.inputs
-    if len(inputs) > 1:
+    inputs = _inputs(card, x)
+    if len(inputs) > 1 or has_features(card, x):
         if x.dtype.names is None or not {each.name for each in inputs} <= set(x.dtype.names):
             names = ", ".join(each.name for each in inputs)
             raise ConfigError(f"model {card.name} expects a structured array with the fields {names}")
@@ -68,8 +81,8 @@ def _check_target(output: Output, y: Array, count: int) -> None:
 
 
 def input_feeds(card: ModelCard, x: Array) -> dict[str, Array]:
-    """Return the arguments of the signature ``infer``."""
-    return {each.name: np.ascontiguousarray(part_of(x, each.name)) for each in card.inputs}
+    """Return the arguments of the signature ``infer``, or of ``head``."""
+    return {each.name: np.ascontiguousarray(part_of(x, each.name)) for each in _inputs(card, x)}
 
 
 def loss_feeds(card: ModelCard, x: Array, y: Array, w: Array | None) -> dict[str, Array]:

@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model import optimizers
-from fleetfed.shared.model.arrays import join
-from fleetfed.shared.model.card import ModelCard, TensorKind
-from fleetfed.shared.model.feeds import check_examples, check_targets, input_feeds, loss_feeds
+from fleetfed.shared.model.arrays import join, part_of
+from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
+from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
 from fleetfed.shared.model.table import split_weights
@@ -72,6 +72,9 @@ class Model:
     For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
     [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
     0), as the target is the input. For several outputs they are a structured array with a field per output.
+
+    If the card has `Features`, ``x`` may instead be a structured array with the inputs that these name, followed by the
+    field `FEATURES` with the result of `features`. The frozen base then does not run.
 
     Sample weights ``w`` are float32 of shape (n,) or [n, *steps] (see `Output`), or a structured array of these with a
     field for some of the outputs. As in Keras, a batch's loss is the weighted sum divided by the number of examples.
@@ -183,12 +186,36 @@ class Model:
         """
         check_examples(self.card, x)
         outputs = {each.name: np.empty((len(x), *each.shape), dtype=np.float32) for each in self.card.outputs}
-        size = chunk or self.card.batch
+        size, signature = chunk or self.card.batch, "head" if has_features(self.card, x) else "infer"
         for start in range(0, len(x), size):
-            result = self._run("infer", **input_feeds(self.card, x[start : start + size]))
+            result = self._run(signature, **input_feeds(self.card, x[start : start + size]))
             for name, values in outputs.items():
                 values[start : start + size] = result[name if len(outputs) > 1 else "scores"]
         return join(outputs) if len(outputs) > 1 else outputs[self.card.output.name]
+
+    def features(self, x: Array) -> Floats:
+        """Run the frozen base of a model whose card has `Features`.
+
+        It takes one example at a time. That needs little memory, and no bit of a result depends on another example.
+
+        Args:
+            x: examples, see `Model`.
+
+        Returns:
+            float32 [n, size].
+
+        Raises:
+            ConfigError: the shape or dtype does not fit the card.
+        """
+        check_examples(self.card, x)
+        feeds = (input_feeds(self.card, x[at : at + 1]) for at in range(len(x)))
+        return np.concatenate([self._run("base", **each)[FEATURES] for each in feeds])
+
+    def after_base(self, x: Array) -> Array:
+        """Return examples with their `features` as `Model` describes it, or unchanged if the card has none."""
+        if self.card.features is None or has_features(self.card, x):
+            return x
+        return join({name: part_of(x, name) for name in self.card.features.inputs} | {FEATURES: self.features(x)})
 
     def gradients(self, x: Array, y: Array, w: Array, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
         """Loss and gradient of exactly one training batch. The weights stay; anchor and slots are reset from them.
@@ -215,7 +242,7 @@ class Model:
         rule = Sgd(lr=1.0, live_statistics=settings.live_statistics, noise=settings.noise + self.steps)
         before = self.get_weights()
         self.steps = 0
-        loss = self._step(loss_feeds(self.card, x, y, w), rule)
+        loss = self._step(loss_feeds(self.card, self.after_base(x), y, w), rule)
         gradient = self.get_slots(rule)
         self.set_weights(before)
         return loss, gradient
@@ -340,10 +367,10 @@ class Model:
     ) -> Iterator[_Batch]:
         for start in range(0, len(order), size):
             chosen = order[start : start + size]
-            count = len(chosen)
+            count, examples = len(chosen), self.after_base(x[chosen])
             if pad and count < size:
-                chosen = np.resize(chosen, size)
-            feeds = loss_feeds(self.card, x[chosen], y[chosen], None if w is None else w[chosen])
+                chosen, examples = np.resize(chosen, size), examples[np.arange(size) % count]
+            feeds = loss_feeds(self.card, examples, y[chosen], None if w is None else w[chosen])
             feeds["w"] = np.maximum(feeds["w"], _NEGLIGIBLE)
             feeds["w"][count:] = 0.0
             yield _Batch(feeds, count)

@@ -37,6 +37,8 @@ def probe(file: Path, card: ModelCard) -> None:
         "train_sgd": lambda model: model.train_epoch(x, y, optimizer=Sgd(), order=order),
         "train_adam": lambda model: model.train_epoch(x, y, optimizer=Adam(), order=order),
     }
+    if card.features:
+        calls["base or head"] = lambda model: model.infer(model.after_base(x))
     for name in INFERENCE if card.signatures == INFERENCE else calls:
         # An interpreter keeps memory for every graph that it ran.
         with Model(file, card) as model:

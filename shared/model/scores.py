@@ -45,7 +45,7 @@ def compared(card: ModelCard, outputs: Array, x: Array, y: Array) -> Iterator[Co
 def target_of(output: Output, x: Array, y: Array) -> Array:
     """Return the targets of one output, from examples and targets as `Dataset.batch` gives them."""
     if output.task is Task.RECONSTRUCTION or (output.autoencodes and not y.size):
-        return x
+        return x[x.dtype.names[0]] if x.dtype.names else x
     return part_of(y, output.name)
 
 

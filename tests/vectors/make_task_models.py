@@ -1,10 +1,11 @@
 """Make ``task_<name>.tflite.zst`` and ``.card``: a tiny model of each task, for tests that run without TensorFlow.
 
-.venv-tf/bin/python tests/vectors/make_task_models.py
+.venv-tf/bin/python tests/vectors/make_task_models.py [NAME ...]
 """
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import keras
@@ -58,6 +59,13 @@ def depthwise() -> keras.Model:
     return _compiled(x, layers.Dense(4, "softmax")(hidden), "sparse_categorical_crossentropy")
 
 
+def pretrained() -> keras.Model:
+    """An image to one of four classes, with a frozen base whose outputs devices cache."""
+    x = keras.Input((20, 20, 3))
+    hidden = layers.GlobalMaxPooling2D()(layers.Conv2D(16, 3, activation="relu", trainable=False)(x))
+    return _compiled(x, layers.Dense(4, "softmax")(layers.Dropout(0.1)(hidden)), "sparse_categorical_crossentropy")
+
+
 def _compiled(inputs: object, outputs: object, loss: str) -> keras.Model:
     model = keras.Model(inputs, outputs)
     model.compile(loss=loss)
@@ -66,7 +74,9 @@ def _compiled(inputs: object, outputs: object, loss: str) -> keras.Model:
 
 def main() -> None:
     tasks = {number: "", autoencoder: "reconstruction", binary: "", labels: "multi_label", lstm: "", depthwise: ""}
-    for make, task in tasks.items():
+    for make, task in (tasks | {pretrained: ""}).items():
+        if sys.argv[1:] and make.__name__ not in sys.argv:
+            continue
         keras.utils.set_random_seed(1)
         made = build(make(), name=make.__name__, task=task)
         path = Path(__file__).with_name(f"task_{make.__name__}.card")

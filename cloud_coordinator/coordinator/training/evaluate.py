@@ -13,11 +13,12 @@ from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import Cus
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard, Task
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import counted, score_examples
@@ -50,6 +51,7 @@ class Evaluator:
         self._data = self._load(None)
         self._card: ModelCard | None = None
         self._model: Model | None = None
+        self._batches: Batches = uncached
 
     def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
         """Return a model file's mean metric, by its name, and mean loss; no loss for a file that only infers.
@@ -66,10 +68,12 @@ class Evaluator:
         if self._model is None or self._card != card:
             self._data = self._load(card)
             self._model = Model(file, card, module=self._module)
-            self._card = card
+            self._card, self._batches = card, FeatureCache().batches(self._data, card)
         self._model.set_weights(read_weights(file, card.table))
-        x, y = self._data.batch(np.arange(len(self._data)))
-        result = self._model.evaluate(x, y, w=self._data.weights())
+        # The features of all examples may not fit into the memory together.
+        model, data = self._model, self._data
+        chunks = np.split(np.arange(len(data)), range(card.batch, len(data), card.batch))
+        result = Evaluation.total(model.evaluate(*self._batches(model, data, at), w=data.weights(at)) for at in chunks)
         return {card.metric.value: result.score_sum / result.examples, "loss": result.loss_sum / result.examples}
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
@@ -81,11 +85,12 @@ class Evaluator:
         query = count_query(card, countable(card.output), bins=MAX_SCORE_BINS)
         if query is None:
             return None
-        data, total = self._data if card == self._card else self._load(card), np.zeros(query.size)
+        data, batches = (self._data, self._batches) if card == self._card else (self._load(card), uncached)
+        total = np.zeros(query.size)
         with Model(file, card, module=self._module) as model:
             # The outputs of a segmentation or a language model would not fit into the memory together.
             for start in range(0, len(data), _CHUNK):
-                x, y = data.batch(np.arange(start, min(start + _CHUNK, len(data))))
+                x, y = batches(model, data, np.arange(start, min(start + _CHUNK, len(data))))
                 try:
                     total += count_predictions(query, card, model.infer(x), x, y)
                 except ValueError:

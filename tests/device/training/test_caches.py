@@ -9,10 +9,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing import pretrained
 from fleetfed_testing.device_site import Site
 from PIL import ImageOps
 
-from fleetfed.device.training import decoded
+from fleetfed.device import Examples
+from fleetfed.device.training import caches
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.wire.messages import READING_DATA, Training
@@ -63,13 +65,23 @@ def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, mon
 
 
 def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoded, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(caches, "SWEEP_SECONDS", 0.02)
     photograph(site.directory, 1, 2, 3)
     site.thread(text='[data]\npath = "photos"')
     cache = site.directory / "state/decoded"
     load(DataConfig(path=site.directory / "photos", cache=cache))
     (site.directory / "photos/0/1.png").unlink()
     site.gateway.wait(lambda: len(list(cache.iterdir())) == 2)
+
+
+def test_idle_device_deletes_the_features_of_forgotten_examples(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(caches, "STORE_SWEEP_SECONDS", 0.02)
+    site.thread(text='[data]\npath = "examples"')
+    state, examples = site.directory / "state", Examples(site.directory / "examples")
+    examples.extend(pretrained.X[:4], pretrained.Y[:4])
+    pretrained.trainer(state, path=site.directory / "examples").train(pretrained.task(site.directory))
+    examples.forget(label=2)
+    site.gateway.wait(lambda: pretrained.on_disk(state) == [0, 1, 3])
 
 
 @pytest.mark.slow

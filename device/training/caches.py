@@ -1,0 +1,41 @@
+"""Give a device its caches of decoded files and of features. No entry outlives its example, even without rounds."""
+
+from __future__ import annotations
+
+import math
+import threading
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from fleetfed.device.config import DeviceConfig
+from fleetfed.shared.data import cache, media, sources, store
+from fleetfed.shared.data.feature_store import FeatureStore
+
+_DIRECTORY: Final = "decoded"
+_FEATURES: Final = "features.db"
+SWEEP_SECONDS = 600.0
+STORE_SWEEP_SECONDS = 5.0
+"""One query shows whether an example store has changed, so ``forget`` can take effect much sooner."""
+
+
+def with_cache(config: DeviceConfig) -> DeviceConfig:
+    """Return a configuration whose data is read through the caches."""
+    data = replace(config.data, cache=config.state / _DIRECTORY, features=config.state / _FEATURES)
+    return replace(config, data=data)
+
+
+def sweep(config: DeviceConfig, stop: threading.Event) -> None:
+    """Delete the entries of deleted examples, now and at intervals until ``stop`` is set."""
+    path, features = config.data.path, config.state / _FEATURES
+    swept: object = None
+    while not stop.is_set():
+        cache.delete_orphans(config.state / _DIRECTORY, media.listing(path) if path else ())
+        with suppress(OSError):
+            # A training in progress may still add the features of an example that is gone.
+            if (state := (features.stat().st_mtime_ns, sources.stamp(config.data))) != swept:
+                FeatureStore(features, config.data).sweep(check=swept is None)
+                swept = state
+        for _ in range(math.ceil(SWEEP_SECONDS / STORE_SWEEP_SECONDS)):
+            if stop.wait(min(SWEEP_SECONDS, STORE_SWEEP_SECONDS)) or (path and store.is_store(path)):
+                break

@@ -1,0 +1,204 @@
+"""Find a model's frozen base: the operations whose results depend on nothing but one example and constants.
+
+The search is on traced operations, so it does not matter how layers are nested. The tensors that the rest of the model
+takes from the base are its *features*. `signatures` gives the base a signature, whose results devices cache.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import tensorflow as tf
+
+from fleetfed.models.builder.programs import Programs
+from fleetfed.models.builder.replay import Replay
+from fleetfed.models.builder.trace import RANDOM, READ, Program
+from fleetfed.shared.model.card import MOST_FEATURES, Task
+
+Tensor = Any
+Operation = Any
+
+_LEAST_WORK: Final = 100_000
+_WORK_PER_FEATURE: Final = 50
+"""Reading an example from the cache takes as long as `_LEAST_WORK` multiplications, or this many for each value."""
+_LEAST_SHARE: Final = 0.25
+"""The part of a forward pass below which a base saves too little for the disk that it takes."""
+_TOLERANCE: Final = 1e-4
+_NOT_CACHED: Final = "runs in every epoch, because"
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """A frozen base whose features are worth caching.
+
+    Attributes:
+        tensors: the features, as tensors of `Programs.infer`. They have the same names in the other programs.
+        inputs: the names of the model's inputs that the head or the loss takes in addition.
+    """
+
+    tensors: tuple[Tensor, ...]
+    inputs: tuple[str, ...]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the tensors."""
+        return [each.name for each in self.tensors]
+
+    @property
+    def size(self) -> int:
+        """The number of values of one example."""
+        return _size(self.tensors)
+
+    def join(self, values: Iterable[Tensor]) -> Tensor:
+        """Return the values of the tensors as one matrix, shape (n, size)."""
+        flat = [tf.reshape(value, [-1, _size([each])]) for value, each in zip(values, self.tensors, strict=True)]
+        return tf.concat(flat, 1)
+
+    def split(self, features: Tensor) -> list[Tensor]:
+        """Undo `join`."""
+        parts = tf.split(features, [_size([each]) for each in self.tensors], 1) if self.tensors[1:] else [features]
+        return [tf.reshape(part, [-1, *each.shape[1:]]) for part, each in zip(parts, self.tensors, strict=True)]
+
+
+def find_base(programs: Programs) -> tuple[Base | None, str]:
+    """Return the base if it is worth caching, and how often it runs and why. The text is empty without a base."""
+    train, changing = programs.train, {piece.weight for piece in programs.pieces}
+    learned = _following(
+        train,
+        lambda op: op.type == READ and train.slot(op) in changing,
+        train.inputs[len(programs.interface.inputs) :],
+    )
+    frozen = [op for op in train.operations if _work(train, op) and op.outputs[0].name not in learned]
+    if not frozen:
+        return None, ""
+    random = _following(train, lambda op: _is_random(train, op))
+    obstacle = _describe_randomness(train, [op.outputs[0].name for op in frozen if op.outputs[0].name in random])
+    base = _cut(programs, _following(train, set(frozen).__contains__) - learned - random)
+    work = _total_work(train.before(base.names))
+    size = f"{4 * base.size:,} bytes per example"
+    if base.size > MOST_FEATURES:
+        reason = f"its outputs take {size}, and the limit is {4 * MOST_FEATURES:,}. End it with a pooling layer"
+    elif work < programs.batch * max(_LEAST_WORK, _WORK_PER_FEATURE * base.size):
+        reason = "it takes no longer than reading its outputs from a cache"
+    elif work < _LEAST_SHARE * _total_work(train):
+        reason = "it is only a small part of the model's work"
+    elif not _depends_only_on_the_example(programs, base):
+        reason = "its outputs depend on the other examples of a batch, or differ between training and inference"
+    else:
+        rest = f". The rest of the frozen layers {_NOT_CACHED} {obstacle}" if obstacle else ""
+        return base, f"runs once per example, and devices cache {size}{rest}"
+    return None, f"{_NOT_CACHED} {obstacle or reason}"
+
+
+def _following(program: Program, starts: Callable[[Operation], bool], inputs: Iterable[str] = ()) -> set[str]:
+    """Return the names of the tensors that depend on these operations or inputs."""
+    found = set(inputs)
+    for operation in program.operations:
+        if any(tensor.name in found for tensor in operation.inputs) or starts(operation):
+            found.update(tensor.name for tensor in operation.outputs)
+    return found
+
+
+def _called(program: Program, operation: Operation) -> list[tuple[Program, int]]:
+    """Return the programs that an operation calls, each with the number of calls as far as it is known."""
+    names = [operation.get_attr(each.name).name for each in operation.op_def.attr if each.type == "func"]
+    return [
+        (scan.program, scan.turns) if (scan := program.scans.get(name)) else (program.called(name), 1) for name in names
+    ]
+
+
+def _is_random(program: Program, operation: Operation) -> bool:
+    inner = (_is_random(each, op) for each, _ in _called(program, operation) for op in each.operations)
+    return operation.type in RANDOM or any(inner)
+
+
+def _describe_randomness(train: Program, affected: list[str]) -> str:
+    """Name the first random layer before these tensors; return nothing if there is none."""
+    for operation in train.before(affected).operations:
+        if _is_random(train, operation):
+            layer = operation.name.partition("/stateless_")[0]
+            return f"{layer} is random in training. Remove the augmentation or dropout, or move it after the base"
+    return ""
+
+
+def _work(program: Program, operation: Operation) -> int:
+    """Estimate the multiplications of a convolution or a matrix product for a batch; 0 for a cheap operation."""
+    if not operation.outputs or operation.outputs[0].name not in program.data:
+        return 0
+    *inputs, output = (tensor.shape.num_elements() or 0 for tensor in (*operation.inputs, operation.outputs[0]))
+    match operation.type:
+        case "Conv2D" | "Conv3D" | "DepthwiseConv2dNative" | "Conv2DBackpropInput":
+            return int(output * inputs[1] // operation.outputs[0].shape[-1])
+        case "MatMul" | "BatchMatMulV2" | "Einsum":
+            # Each of the three sizes of a product occurs in two of its matrices.
+            return math.isqrt(math.prod(inputs) * output)
+    return sum(calls * _total_work(each) for each, calls in _called(program, operation))
+
+
+def _total_work(program: Program) -> int:
+    return sum(_work(program, operation) for operation in program.operations)
+
+
+def _size(tensors: Iterable[Tensor]) -> int:
+    return sum(math.prod(each.shape[1:]) for each in tensors)
+
+
+def _cut(programs: Programs, fixed: Collection[str]) -> Base:
+    """Return the base that ends as late as possible within the ``fixed`` tensors of the training program."""
+    every = programs.train, programs.judge, programs.infer
+    train, judge, infer = (each.tensors for each in every)
+    # The head computes anything else again, such as a mask or a shape.
+    usable = {
+        name: tensor
+        for name, tensor in infer.items()
+        if name in fixed and name in judge and tensor.dtype == tf.float32 and tensor.shape.rank
+        if tensor.shape[0] is None and list(train[name].shape) == [programs.batch, *tensor.shape[1:]]
+    }
+
+    def size(names: Iterable[str]) -> int:
+        return _size(usable[name] for name in names)
+
+    def taken(given: Collection[str]) -> set[str]:
+        return {name for each in every for name in each.after(list(given)).taken if name in given}
+
+    # A cheap last operation belongs to the head if its inputs are smaller, as with upsampling or a skip connection.
+    best = taken(usable)
+    for last in [name for name in reversed(usable) if name in best]:
+        trial, name = set(best), last
+        while name in trial and not _work(programs.train, train[name].op):
+            sources = [each.name for each in train[name].op.inputs if each.name in fixed]
+            if not usable.keys() >= set(sources):
+                break
+            trial, name = trial - {name} | set(sources), max(sources, key=lambda each: size([each]))
+            best = min(best, trial, key=size)
+
+    inputs, outputs = programs.interface.inputs, programs.objective.outputs
+    needed = {each.padding.input for each in outputs if each.padding}
+    needed |= {0 for each in outputs if each.autoencodes or each.task is Task.RECONSTRUCTION}
+    for program in every:
+        read = program.after(list(best)).taken
+        needed |= {index for index in range(len(inputs)) if program.inputs[index] in read}
+    return Base(tuple(usable[name] for name in usable if name in best), tuple(inputs[at].name for at in sorted(needed)))
+
+
+def _depends_only_on_the_example(programs: Programs, base: Base) -> bool:
+    """Return whether inference on one example gives the features that training gives it within a batch."""
+    rng, weights = np.random.default_rng(0), [tf.constant(np.asarray(each)) for each in programs.train.variables]
+
+    def run(program: Program, feeds: list[Any]) -> list[Any]:
+        replay, unused = Replay(program.before(base.names), weights.__getitem__), [None] * len(program.inputs)
+        function = tf.function(lambda *given: replay.forward(*given, *unused[len(given) :]), autograph=False)
+        return [each.numpy()[-1].astype(np.float64) for each in function(*feeds)]
+
+    feeds = []
+    for each, whole in zip(programs.interface.inputs, programs.takes_whole_numbers(), strict=True):
+        values = rng.uniform(0, 2, (programs.batch, *each.shape))
+        # A model for pixels up to 255 would hardly tell small values apart.
+        values[:-1] *= 1 if whole else 100
+        feeds.append(values.astype(each.dtype))
+    pairs = zip(run(programs.infer, [each[-1:] for each in feeds]), run(programs.train, feeds), strict=True)
+    return all(np.linalg.norm(alone - within) <= _TOLERANCE * np.linalg.norm(within) for alone, within in pairs)

@@ -1,0 +1,42 @@
+"""Hash what one signature of a .tflite computes, regardless of the rest of the file."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+from ai_edge_litert import schema_py_generated as schema
+
+from fleetfed.models.builder.encoding import plain
+from fleetfed.models.builder.flatfile import content_of, kind_of
+
+
+def signature_hash(data: bytes, name: str) -> bytes:
+    """Return the SHA-256 of the operators and constants of a signature that reads no variables."""
+    model = schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
+    (signature,) = (each for each in model.signatureDefs if each.signatureKey.decode() == name)
+    return _subgraph_hash(model, signature.subgraphIndex, {end.tensorIndex: end.name for end in signature.inputs})
+
+
+def _subgraph_hash(model: Any, index: int, names: dict[int, bytes]) -> bytes:
+    """Hash each tensor by how it is computed, because its number depends on the other signatures."""
+    graph = model.subgraphs[index]
+    found = [
+        _hash(each.type, plain([each.shape, each.quantization]), content=content_of(model.buffers[each.buffer]))
+        for each in graph.tensors
+    ]
+    for place, tensor in enumerate(graph.inputs):
+        found[tensor] = _hash(found[tensor], names.get(tensor, place))
+    for operator in (each for each in graph.operators if len(each.outputs)):
+        options = [
+            _subgraph_hash(model, value, {}) if key.endswith("SubgraphIndex") else plain(value)
+            for key, value in getattr(operator.builtinOptions, "__dict__", {}).items()
+        ]
+        inputs = [found[tensor] if tensor >= 0 else None for tensor in operator.inputs]
+        for place, tensor in enumerate(operator.outputs):
+            found[tensor] = _hash(found[tensor], kind_of(model, operator), options, inputs, place)
+    return _hash(*(found[tensor] for tensor in graph.outputs))
+
+
+def _hash(*values: object, content: bytes = b"") -> bytes:
+    return hashlib.sha256(repr(values).encode() + content).digest()

@@ -1,0 +1,162 @@
+"""Keep the outputs of a frozen base in an SQLite file, and delete them with their examples.
+
+An entry's *origin* is the fingerprint of the stored example or the media file that it comes from. So `sweep` finds the
+entries of deleted examples without loading any. An entry without an origin may depend on every example of the source.
+
+A lost entry only costs time. So nothing is synced, and any error deletes the file.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import sqlite3
+import zlib
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from fleetfed.shared.data import sources
+from fleetfed.shared.data.cache import RESERVE
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.store import LOCK_SECONDS
+from fleetfed.shared.system.database import transaction
+
+_log = logging.getLogger(__name__)
+
+_SCHEMA: Final = (
+    "CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, origin INTEGER, value BLOB NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS source (base BLOB NOT NULL, stamp TEXT NOT NULL, examples BLOB NOT NULL)",
+)
+
+
+class FeatureStore:
+    """The features of one base and one source. No method raises an error, and several processes may use the file.
+
+    Args:
+        file: the database. Only its owner can read it.
+        config: the source. Its ``max_mib`` limits the file too.
+    """
+
+    def __init__(self, file: Path, config: DataConfig) -> None:
+        self._file, self._config = file, config
+
+    def base(self) -> bytes | None:
+        """Return the hash of the base whose features are stored; None if there are none."""
+        base = None
+        with self._or_delete(), self._open() as connection:
+            base = _source(connection)[0]
+        return base  # noqa: RET504 - an error skips the assignment
+
+    def claim(self, base: bytes, keys: Collection[bytes], stamp: object) -> bool:
+        """Delete all entries but those of this base and these keys; return whether the file can be used.
+
+        Args:
+            base: the hash of the base.
+            keys: one for each example.
+            stamp: `sources.stamp` from before the examples were read; None if each example has an origin.
+        """
+        # The second attempt starts with a new file.
+        for _ in range(2):
+            with self._or_delete():
+                with suppress(FileExistsError):
+                    self._file.touch(0o600, exist_ok=False)
+                with self._open() as connection:
+                    known = _source(connection)
+                    found = connection.execute("SELECT key FROM features").fetchall()
+                    unused = [row for row in found if known[0] != base or row[0] not in keys]
+                    connection.executemany("DELETE FROM features WHERE key = ?", unused)
+                    if known[:2] != (base, repr(stamp)):
+                        examples = self._examples() if stamp else b""
+                        # If the source has changed since it was read, its examples at that time are unknown.
+                        if stamp and stamp != sources.stamp(self._config):
+                            examples = b""
+                        connection.execute("DELETE FROM source")
+                        connection.execute("INSERT INTO source VALUES (?, ?, ?)", (base, repr(stamp), examples))
+                return True
+        return False
+
+    def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the values that are stored and intact."""
+        found = {}
+        with self._or_delete(), self._open() as connection:
+            for key in keys:
+                for (value,) in connection.execute("SELECT value FROM features WHERE key = ?", (key,)).fetchall():
+                    if value[:4] != _checksum(key, value[4:]):
+                        raise ValueError("an entry has a wrong checksum")
+                    found[key] = value[4:]
+        return found
+
+    def room(self) -> int:
+        """Return the bytes that may be added. Nothing is evicted, since every epoch reads all entries equally often."""
+        try:
+            spare = shutil.disk_usage(self._file).free - RESERVE
+            return min(spare, (self._config.max_mib << 20) - self._file.stat().st_size)
+        except OSError:
+            return 0
+
+    def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
+        """Store entries, each of which is a key, an origin and a value."""
+        with self._or_delete(), self._open() as connection:
+            rows = ((key, origin, _checksum(key, value) + value) for key, origin, value in entries)
+            connection.executemany("INSERT OR REPLACE INTO features VALUES (?, ?, ?)", rows)
+
+    def sweep(self, *, check: bool) -> None:
+        """Overwrite the entries of examples that the source no longer has.
+
+        Args:
+            check: whether to read the whole file. After a power cut, it may hold entries that no query finds.
+        """
+        with self._or_delete(), self._open() as connection:
+            if check and connection.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+                raise ValueError("its integrity check failed")
+            now, before = (np.frombuffer(each, np.uint32) for each in (self._examples(), _source(connection)[2]))
+            kept = {*now.tolist(), *([None] if len(before) and np.isin(before, now).all() else [])}
+            found = connection.execute("SELECT rowid, origin FROM features").fetchall()
+            gone = [(row,) for row, origin in found if origin not in kept]
+            connection.executemany("DELETE FROM features WHERE rowid = ?", gone)
+
+    def delete(self) -> None:
+        """Delete the file."""
+        for suffix in ("", "-journal"):
+            with suppress(OSError):
+                self._file.with_name(self._file.name + suffix).unlink()
+
+    def _examples(self) -> bytes:
+        """Return the fingerprints of the source's examples; none if it cannot be read."""
+        try:
+            return sources.read_fingerprints(self._config, self._config.path).tobytes() if self._config.path else b""
+        except ValueError:
+            return b""
+
+    @contextmanager
+    def _open(self) -> Iterator[sqlite3.Connection]:
+        """Open the file for one transaction. It has a rollback journal, so that a deleted entry stays in no log."""
+        address = f"{self._file.absolute().as_uri()}?mode=rw"
+        with closing(sqlite3.connect(address, uri=True, timeout=LOCK_SECONDS, isolation_level=None)) as connection:
+            connection.executescript("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")
+            if not self._file.stat().st_size:
+                connection.executescript(";".join(("PRAGMA auto_vacuum = FULL", *_SCHEMA)))
+            with transaction(connection):
+                yield connection
+
+    @contextmanager
+    def _or_delete(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, OSError, ValueError, TypeError) as error:
+            if os.path.exists(self._file):
+                _log.warning("cannot use the cache %s: %s. The frozen base will run again", self._file, error)
+                self.delete()
+
+
+def _source(connection: sqlite3.Connection) -> tuple[bytes | None, str, bytes]:
+    return connection.execute("SELECT base, stamp, examples FROM source").fetchone() or (None, "", b"")
+
+
+def _checksum(key: bytes, value: bytes) -> bytes:
+    return zlib.crc32(value, zlib.crc32(key)).to_bytes(4)
