@@ -82,6 +82,7 @@ class TfliteTrainer:
         self.data = data or TrainingData(config.data)
         self.module = module
         self._model = open_model or self._open_model
+        self._kept: Model | None = None
 
     def prepare(self, card: ModelCard) -> str:
         """Load and describe the data, as `Trainer.prepare` specifies."""
@@ -131,6 +132,7 @@ class TfliteTrainer:
         except ConfigError as error:
             raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, str(error)) from error
         finally:
+            self._kept = None
             memory.trim(task.card.parameters)
 
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
@@ -151,6 +153,8 @@ class TfliteTrainer:
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
         # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
         memory.trim(task.card.parameters)
+        # After a frozen base, that memory is small, and opening the file takes longer than the training.
+        self._kept = self._model(task) if task.card.features else None
         began = time.monotonic() - READING.seconds
         before = self._evaluate(task, holdout, None)
         # The trained model is evaluated in the same way.
@@ -194,7 +198,7 @@ class TfliteTrainer:
 
         It ends when the work is done, or when only the seconds for an ``evaluation`` are left.
         """
-        model = self._model(task)
+        model = self._kept or self._model(task)
         optimizer = rule_of(task.training, noise=int(task.rng.integers(NOISE_PERIOD)))
         kept = OptimizerState(self._config.state / "optimizer.bin")
         if task.correction is not None:
@@ -237,7 +241,7 @@ class TfliteTrainer:
         """Measure the model on data, with the file's weights or with others."""
         if not len(data):
             return Evaluated()
-        model = self._model(task)
+        model = self._kept or self._model(task)
         if weights is not None:
             model.set_weights(weights)
         parts, batches = [], self.data.batches(task.card)

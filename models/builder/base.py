@@ -121,7 +121,7 @@ def _describe_randomness(train: Program, affected: list[str]) -> str:
     for operation in train.before(affected).operations:
         if _is_random(train, operation):
             layer = operation.name.partition("/stateless_")[0]
-            return f"{layer} is random in training. Remove the augmentation or dropout, or move it after the base"
+            return f"{layer} is random in training. Remove it, or call it or its model with training=False"
     return ""
 
 

@@ -217,6 +217,8 @@ def simulate(
         if finished:
             return run
     workers = workers or os.cpu_count() or 1
+    # Each task opens the model file. With a frozen base, that takes longer than a device's training.
+    tasks = workers if run.card.features and executor is None else _TASKS_PER_WORKER * workers
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
         if run.card.features:
@@ -231,7 +233,7 @@ def simulate(
             config=configured.rounds,
             devices=devices,
             executors=executor,
-            tasks=_TASKS_PER_WORKER * workers,
+            tasks=tasks,
             seed=seed,
             evaluator=evaluator,
             trainer=trainer,

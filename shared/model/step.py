@@ -94,7 +94,7 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
             differ, which could change anything; `MALFORMED`, `TOO_LARGE` where the table does not fit the files.
     """
     table.validate(len(before))
-    if len(before) != len(after) or table.graph_hash(before) != table.graph_hash(after):
+    if len(before) != len(after) or not table.same_graph(before, after):
         raise RemoteProtocolError(
             RejectReason.LARGE_STEP, "the model changed, and the changes are not limited to its weights"
         )

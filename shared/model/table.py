@@ -17,6 +17,7 @@ import itertools
 import math
 import struct
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -27,6 +28,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 
+_BLOCK = 1 << 16
 FLOAT32 = "float32"
 INT32 = "int32"
 _ITEM = 4
@@ -102,12 +104,22 @@ class WeightTable:
 
     def graph_hash(self, data: bytes | bytearray | memoryview) -> bytes:
         """Return the SHA-256 of every byte of a model file that is not a weight: equal for all versions of a model."""
-        digest, view, at = hashlib.sha256(), memoryview(data), 0
-        for slot in sorted(self.tensors, key=lambda slot: slot.offset):
-            digest.update(view[at : slot.offset])
-            at = slot.end
-        digest.update(view[at:])
+        digest = hashlib.sha256()
+        for part in self._around_weights(data):
+            digest.update(part)
         return digest.digest()
+
+    def same_graph(self, one: bytes | bytearray | memoryview, other: bytes | bytearray | memoryview) -> bool:
+        """Return whether two files of equal length differ only in weights. With a frozen base, hashes take long."""
+        pairs = zip(self._around_weights(one), self._around_weights(other), strict=True)
+        return all(first.tobytes() == second.tobytes() for first, second in pairs)
+
+    def _around_weights(self, data: bytes | bytearray | memoryview) -> Iterator[memoryview]:
+        """Yield the bytes of a file that are not weights, in blocks."""
+        view, slots = memoryview(data), sorted(self.tensors, key=lambda slot: slot.offset)
+        starts, ends = [0, *(slot.end for slot in slots)], [*(slot.offset for slot in slots), len(view)]
+        for start, end in zip(starts, ends, strict=True):
+            yield from (view[at : min(at + _BLOCK, end)] for at in range(start, end, _BLOCK))
 
     def validate(self, file_bytes: int) -> None:
         """Check the table against a file's length.

@@ -57,7 +57,8 @@ def masked_tokens():
 
 def attention():
     x = keras.Input((12, 64))
-    hidden = x + L.MultiHeadAttention(4, 32, trainable=False)(x, x)
+    hidden = x + (layer := L.MultiHeadAttention(4, 32))(x, x)
+    layer.trainable = False
     hidden = L.Dense(64, trainable=False)(L.Dense(256, "gelu", trainable=False)(hidden))
     return keras.Model(x, L.Dense(3, "softmax")(L.Flatten()(L.LayerNormalization()(hidden))))
 
@@ -123,6 +124,12 @@ def test_base_with_late_dropout_is_cached_up_to_the_dropout():
     base, verdict = find_base(trace_model(model, batch=2))
     assert base.size == 6 * 6 * 32
     assert "late" in verdict
+
+
+def test_base_with_dropout_is_cached_if_it_is_called_in_inference_mode():
+    x, base = keras.Input(IMAGE), keras.Sequential([*convolutions(L.Dropout(0.1)), L.GlobalAveragePooling2D()])
+    model = keras.Model(x, L.Dense(3, "softmax")(base(x, training=False)))
+    assert find_base(trace_model(model, batch=2))[0].size == 32
 
 
 def test_check_reports_the_bytes_that_devices_cache():
