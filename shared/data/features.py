@@ -28,6 +28,8 @@ Batches = Callable[[Model, Dataset, Indices], tuple[Array, Array]]
 """Returns the chosen examples of a data set as a model takes them, and their targets."""
 
 _MOST_IN_MEMORY: Final = 64 << 20
+_MOST_READ: Final = 4 << 20
+"""Bytes that stay in memory after they were read from the store, which takes as long as a small head's step."""
 _ENTRY_BYTES: Final = 200
 """What an entry takes in addition to its value, about."""
 
@@ -48,6 +50,7 @@ class FeatureCache:
         self._disk, self._memory = store, _MemoryStore()
         self._store: FeatureStore | _MemoryStore = self._memory
         self._keys: list[bytes] = []
+        self._read: dict[bytes, bytes] = {}
 
     def reset(self) -> None:
         """Prepare for other examples or another model. The features that still apply are kept."""
@@ -73,7 +76,7 @@ class FeatureCache:
         if not self._keys or (disk and stored != base.sha256):
             with READING.timed():
                 self._keys = self._keys or _keys_of(data, base.sha256)
-                keys = set(self._keys)
+                keys, self._read = set(self._keys), {}
                 self._memory.keep(keys)
                 usable = disk and disk.claim(base.sha256, keys, stamp if data.all_origins is None else None)
                 self._store = disk if disk and usable else self._memory
@@ -83,9 +86,14 @@ class FeatureCache:
         base, rows = model.card.features, data.rows(indices)
         assert base is not None
         keys = [self._keys[row] for row in rows]
-        found = self._store.get(keys)
+        found = {key: self._read[key] for key in keys if key in self._read}
+        entry = 4 * base.size + _ENTRY_BYTES
+        if unread := [key for key in keys if key not in found]:
+            found |= self._store.get(unread)
+            if (len(self._read) + len(found)) * entry <= _MOST_READ:
+                self._read |= found
         if missing := [at for at, key in enumerate(keys) if key not in found]:
-            fitting = missing[: max(self._store.room(), 0) // (4 * base.size + _ENTRY_BYTES)]
+            fitting = missing[: max(self._store.room(), 0) // entry]
             # Like decoding, this is done once. As training time, it would make a new device a straggler in many rounds.
             with READING.timed() if fitting and self._store is self._disk else nullcontext():
                 computed = model.features(data.batch(indices[missing])[0])
