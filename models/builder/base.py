@@ -200,5 +200,9 @@ def _depends_only_on_the_example(programs: Programs, base: Base) -> bool:
         # A model for pixels up to 255 would hardly tell small values apart.
         values[:-1] *= 1 if whole else 100
         feeds.append(values.astype(each.dtype))
-    pairs = zip(run(programs.infer, [each[-1:] for each in feeds]), run(programs.train, feeds), strict=True)
+    try:
+        pairs = zip(run(programs.infer, [each[-1:] for each in feeds]), run(programs.train, feeds), strict=True)
+    # A model may reject these inputs, for example as indices. It can still be built without a base.
+    except tf.errors.OpError:
+        return False
     return all(np.linalg.norm(alone - within) <= _TOLERANCE * np.linalg.norm(within) for alone, within in pairs)

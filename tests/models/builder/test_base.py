@@ -72,7 +72,7 @@ def partly_unfrozen():
     return classifier(*convolutions(), L.Conv2D(4, 3), *frozen(L.BatchNormalization()))
 
 
-class Doubled(L.Layer):
+class Doubled(L.Layer):  # type: ignore[name-defined,misc]
     def call(self, x, training=False):
         return x * (2.0 if training else 1.0)
 
@@ -92,6 +92,7 @@ class Doubled(L.Layer):
 def test_frozen_start_gets_a_signature_and_its_weights_are_stored_once(make, size, inputs):
     keras.utils.set_random_seed(1)
     built = build(model := make(), batch=4)
+    assert built.card.features
     assert (built.card.features.size, built.card.features.inputs) == (size, inputs)
     assert len(built.data) < 4 * model.count_params() + 60_000
 
@@ -122,6 +123,7 @@ def test_frozen_layers_after_a_trained_one_are_not_a_base():
 def test_base_with_late_dropout_is_cached_up_to_the_dropout():
     model = classifier(*convolutions(), *frozen(L.Dropout(0.1, name="late"), L.Conv2D(4, 3)))
     base, verdict = find_base(trace_model(model, batch=2))
+    assert base
     assert base.size == 6 * 6 * 32
     assert "late" in verdict
 
@@ -129,7 +131,7 @@ def test_base_with_late_dropout_is_cached_up_to_the_dropout():
 def test_base_with_dropout_is_cached_if_it_is_called_in_inference_mode():
     x, base = keras.Input(IMAGE), keras.Sequential([*convolutions(L.Dropout(0.1)), L.GlobalAveragePooling2D()])
     model = keras.Model(x, L.Dense(3, "softmax")(base(x, training=False)))
-    assert find_base(trace_model(model, batch=2))[0].size == 32
+    assert find_base(trace_model(model, batch=2))[1].endswith("cache 128 bytes per example")
 
 
 def test_check_reports_the_bytes_that_devices_cache():
@@ -141,7 +143,9 @@ def test_hash_changes_with_the_weights_and_precision_of_the_base_but_not_with_th
     layers = convolutions()
 
     def sha256(classes=3, **options):
-        return build(classifier(*layers, classes=classes), **options).card.features.sha256
+        features = build(classifier(*layers, classes=classes), **options).card.features
+        assert features
+        return features.sha256
 
     first = sha256()
     assert first == sha256(classes=5, batch=2) != sha256(frozen="int8")

@@ -17,6 +17,7 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.data import feature_store, features
 from fleetfed.shared.model.interpreter import Model
 
+assert CARD.features
 OTHER_BASE = replace(CARD, features=replace(CARD.features, sha256=bytes(32)))
 
 
@@ -56,7 +57,7 @@ def test_evaluation_metrics_releases_and_personal_layers_use_the_cache(train, pa
     assert Tune(CARD, work.model, PersonalConfig(batches=2))(device, Signals())
     ((outputs, _, _),) = device.predict_holdout(work)
     assert passes() == 40
-    x, _ = device.examples(CARD)[1].batch(np.arange(len(outputs)))
+    x, _ = device.data.read(CARD)[1].batch(np.arange(len(outputs)))
     np.testing.assert_allclose(outputs, Model(FILE, CARD).infer(x), atol=1e-5)
 
 

@@ -13,6 +13,8 @@ from fleetfed.shared.model.card import SIGNATURES
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.probe import probe
 
+assert CARD.features
+
 
 def test_head_learns_from_features_and_agrees_with_the_whole_model(tmp_path):
     probe(task(tmp_path).model, CARD)
