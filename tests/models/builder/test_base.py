@@ -84,7 +84,7 @@ class Doubled(L.Layer):  # type: ignore[name-defined,misc]
         (skips, 16 * 16 * 4 + 8 * 8 * 8, ("x",)),
         (two_inputs, 32, ("table",)),
         (masked_tokens, 10 * 64, ("x",)),
-        (attention, 12 * 64, ()),
+        (attention, 12 * 64 + 12, ()),  # with a statistic of the trained normalization
         (dense, 100, ()),
         (partly_unfrozen, 6 * 6 * 32, ()),
     ],
