@@ -66,7 +66,7 @@ docs: $(VENV)/.dev ## Build the documentation site in site/; ARGS=serve shows it
 .PHONY: lock check-lock
 lock: $(VENV)/.dev ## Update uv.lock after changing dependencies, and export it; ARGS=--upgrade selects the latest versions
 	$(BIN)/uv lock --python $(BIN)/python $(ARGS)
-	UV=$(BIN)/uv deploy/requirements/export
+	UV=$(BIN)/uv deploy/requirements/export $(ARGS)
 check-lock: lock
 	git diff --exit-code --stat -- uv.lock deploy/requirements ansible/roles/common/files
 
@@ -183,14 +183,14 @@ test-executors: .venv-executors/.ready ## Simulate on Dask, Ray and Globus Compu
 		tests/cloud_coordinator/coordinator/test_workers.py
 
 # PyTorch takes several gigabytes, so neither `make dev` nor CI installs it.
-.venv-torch/.ready: uv.lock pyproject.toml hatch_build.py
+.venv-torch/.ready: deploy/requirements/torch.txt pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-torch
 	.venv-torch/bin/python -m pip install --quiet --no-compile --constraint deploy/requirements/torch.txt --editable '.[demo,images,privacy,torch]' \
-		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
+		--requirement deploy/requirements/torch.in
 	@touch $@
 
 .PHONY: test-torch
-test-torch: .venv-torch/.ready ## Train PyTorch modules in simulations and in a real fleet; downloads several gigabytes
+test-torch: .venv-torch/.ready ## Train PyTorch modules, pretrained models and Flower clients; downloads several gigabytes
 	.venv-torch/bin/python -m pytest -m torch tests/pytorch
 
 .PHONY: lint

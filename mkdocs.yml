@@ -103,6 +103,7 @@ nav:
           - how-to/differential-privacy.md
           - how-to/robust-aggregation.md
           - how-to/pytorch.md
+          - how-to/pretrained.md
           - how-to/trainers.md
           - how-to/functions.md
           - how-to/applications.md

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from fleetfed.sdk.callbacks import Callback, TensorBoardCallback
     from fleetfed.sdk.data.sources import partition
     from fleetfed.sdk.fleet import Fleet
+    from fleetfed.sdk.flower import from_flower
     from fleetfed.sdk.flox import federated_learning
     from fleetfed.sdk.mlflow_tracking import MLflowCallback
     from fleetfed.sdk.models import build
@@ -24,6 +25,7 @@ __all__ = [
     "TensorBoardCallback",
     "build",
     "federated_learning",
+    "from_flower",
     "from_torch",
     "partition",
     "simulate",
@@ -38,6 +40,7 @@ _MODULES = {
     "build": "models",
     "partition": "data.sources",
     "federated_learning": "flox",
+    "from_flower": "flower",
     "from_torch": "pytorch",
     "simulate": "simulation.simulate",
     "statistics": "statistics",

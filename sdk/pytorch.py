@@ -20,25 +20,29 @@ def from_torch(
     x: Any,
     y: Any = None,
     *,
-    batch: int = 32,
+    batch: int | None = None,
     task: str = "",
     class_names: Sequence[str] = (),
     name: str = "",
+    send_base: bool = False,
 ) -> Run:
     """Return a PyTorch module as an untrained run, for `simulate`, `Run.save` or `Fleet.publish`.
 
     See docs/how-to/pytorch.md for the tasks and losses.
 
     Args:
-        module: A ``torch.nn.Module`` with float32 parameters that returns one tensor. It is not changed.
+        module: A ``torch.nn.Module`` whose trainable parameters are float32. It is not changed.
         x: Some examples, of shape (n, ...) in the layout that the module takes. For several inputs, pass a dictionary
-            keyed by the arguments of ``forward``. They determine shapes and dtypes, and are not stored.
-        y: Their targets. Omit them for an autoencoder.
-        batch: The number of examples in a training step.
+            keyed by the arguments of ``forward``. A ``Dataset`` or ``DataLoader`` also supplies the targets.
+            The examples determine shapes and dtypes, and are not stored.
+        y: Their targets. Omit them for an autoencoder or a causal language model.
+        batch: The number of examples in a training step. Defaults to that of a ``DataLoader``, or else to 32.
         task: ``classification``, ``multi_label``, ``regression``, ``reconstruction`` or ``custom``. By default, it
             follows from the targets.
         class_names: The name of each class. Defaults to the sorted labels, if these are strings and cover all classes.
         name: The model's name. Defaults to the name of the module's class.
+        send_base: Whether the model file includes the frozen tensors. By default, each device loads them itself, and
+            the card pins their SHA-256.
 
     Raises:
         ConfigError: The module cannot be trained on these examples, or an argument is invalid.
@@ -47,8 +51,14 @@ def from_torch(
         raise ConfigError(f"expected a torch.nn.Module, got {type(module).__name__}")
     if task and task not in (tasks := [each for each in Task if each is not Task.NONE]):
         raise ConfigError(f"there is no task {task!r}. Use one of: {', '.join(tasks)}")
-    source = DataSource(DataConfig(), x if y is None else (x, y))
-    return build(module, source, batch=batch, task=Task(task) if task else None, class_names=class_names, name=name)
+    source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
+    batch, chosen = batch_size_of(x) if batch is None else batch, Task(task) if task else None
+    return build(module, source, batch=batch, task=chosen, class_names=class_names, name=name, send_base=send_base)
+
+
+def batch_size_of(data: object) -> int:
+    """Return the batch size of a ``DataLoader``, and the default for other data."""
+    return getattr(data, "batch_size", None) or 32
 
 
 def is_module(model: object) -> bool:

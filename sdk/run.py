@@ -27,6 +27,7 @@ from fleetfed.shared.data import inputs
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.array_list import read_list
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
@@ -93,7 +94,7 @@ class Run:
     Attributes:
         model: The contents of the model file.
         card: The model card.
-        module: The PyTorch module that the run started from, if any. It keeps its own weights; see `state_dict`.
+        module: The PyTorch module that the run started from, if any. It keeps its own weights; see `to_torch`.
         history: One row per round. Each row is a dictionary with the keys in `COLUMNS`, and with those of the
             setting ``metrics``.
         metrics: The last round's metrics on the validation set, on the devices' held-out examples and for each site.
@@ -215,7 +216,7 @@ class Run:
         """Return the loss and all metrics of the model, by name.
 
         Args:
-            x: The examples, of shape (n, ...). Alternatively, a path or a ``[data]`` table, without ``y``.
+            x: The examples, of shape (n, ...). Alternatively, any data that `simulate` takes, without ``y``.
             y: Their targets.
 
         Raises:
@@ -297,18 +298,44 @@ class Run:
         fill(model, self.model, self.card)
         return for_raw_values(model, self.card)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the trained tensors of a PyTorch model, for its module's ``load_state_dict``.
+    def to_torch(self, module: Any) -> Any:
+        """Copy the trained tensors into a PyTorch module, such as a ``peft`` model, and return that module.
 
         Raises:
-            ConfigError: The model is a .tflite, or PyTorch is not installed.
+            ConfigError: The model is a .tflite, or the module has other tensors or another frozen base.
         """
+        self._require_torch()
+        from fleetfed.shared.model.torch_state import check_base, load_state
+
+        load_state(module, self.model, check_base(module, self.card))
+        return module
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the tensors of a PyTorch model, for its module's ``load_state_dict``.
+
+        A frozen base comes from the run's `module`. A run from a real fleet lacks it, so use `to_torch` there.
+
+        Raises:
+            ConfigError: The model is a .tflite, PyTorch is not installed, or the module's base has changed.
+        """
+        self._require_torch()
+        from fleetfed.shared.model.torch_state import check_base, read_state
+
+        base = {} if self.module is None else check_base(self.module, self.card)
+        return {name: each.detach() for name, each in base.items()} | read_state(self.model)
+
+    def _require_torch(self) -> None:
         if self.card.signatures:
             raise ConfigError(f"model {self.card.name} is not a PyTorch model. Use to_keras()")
-        extras.require("torch", "torch", "safetensors", purpose="state_dict()")
-        from fleetfed.shared.model.torch_graph import read_state
+        extras.require("torch", "torch", "safetensors", purpose="a PyTorch model")
 
-        return read_state(self.model)
+    def to_flower(self) -> list[NDArray[Any]]:
+        """Return the trained parameters, with the order, shapes and dtypes that `from_flower` was given.
+
+        Raises:
+            ConfigError: The model does not come from `from_flower`.
+        """
+        return list(read_list(self.model).values())
 
     def to_pandas(self) -> Any:
         """Return the history as a ``pandas.DataFrame`` with the round as its index."""

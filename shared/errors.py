@@ -135,7 +135,7 @@ class DirectoryInUseError(ConfigError):
 
 
 class DataProblem(StrEnum):
-    """The problem with examples. The label may leave the device; the message with the details stays there."""
+    """The problem with local data. The label may leave the device; the message with the details stays there."""
 
     MISSING = "data_missing"
     """There is no file, it is empty, or it may not be read."""
@@ -143,6 +143,8 @@ class DataProblem(StrEnum):
     """The file is corrupt, or not in a form that can be read without doubt."""
     UNFIT = "data_unfit"
     """The examples do not fit the model: another shape, another scale, labels that it does not know."""
+    OTHER_BASE = "other_base"
+    """The frozen weights that the device loads itself are not those that the model was built on."""
 
 
 class HeldBack(StrEnum):

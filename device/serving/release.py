@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -180,7 +181,9 @@ class Releases:
 
     def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
         """Return the ``anomaly`` entry of ``model.json`` for an autoencoder, and nothing for any other model."""
-        if not (card.autoencoder and len(card.inputs) == len(card.outputs) == 1):
+        # With a custom loss, the output may be something other than a reconstruction.
+        sizes = [math.prod(each.shape) for each in card.inputs]
+        if not (card.autoencoder and len(card.outputs) == 1 and sizes == [math.prod(card.output.shape)]):
             return {}
         errors: Scores | None = np.empty(0)
         try:

@@ -91,6 +91,10 @@ class TfliteTrainer:
             raise ConfigError(
                 f'model {card.name} has no TFLite training graph. Set `{setting}` to "module:factory" in device.toml'
             )
+        if card.local_base and self.module is not None:
+            from fleetfed.shared.model.torch_state import check_base
+
+            check_base(self.module, card)
         return self.data.describe(card)
 
     def train(self, task: TrainingTask) -> Trained:

@@ -66,6 +66,11 @@ def build_from_tensors(
             raise ConfigError(f"tensor {key!r} contains NaN, infinity or a number that is too large for float32")
     # The library writes metadata in a random order, so all aliases are one entry.
     data = save({**weights, **(constants or {})}, {"aliases": json.dumps(aliases)} if aliases else None)
+    if len(data) > limits.MAX_BLOB:
+        raise ConfigError(
+            f"model {name} is too large: its file has {len(data)} bytes, and the limit is {limits.MAX_BLOB}. "
+            "Train fewer tensors, and leave the frozen ones on the devices. See docs/how-to/pytorch.md"
+        )
     slots = tuple(slot for slot in _slots(data) if slot.name in weights)
     try:
         WeightTable(tensors=slots).validate(len(data))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,11 +14,14 @@ from torch import nn
 
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.tokens import IGNORED, MASK, repeats_tokens, token_input
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import FLOAT32, INT32
 from fleetfed.shared.model.torch_graph import custom_loss, forward, seeded
+from fleetfed.shared.model.torch_outputs import main_tensor
+from fleetfed.shared.model.torch_state import copy_module, find_base, hash_base
 from fleetfed.shared.wire import limits
 
 _TRIAL: Final = 2
@@ -33,50 +35,39 @@ def build_from_module(
     data: Dataset,
     *,
     name: str = "",
-    batch: int = 32,
+    batch: int,
     task: Task | None = None,
     class_names: Sequence[str] = (),
+    send_base: bool = False,
 ) -> tuple[bytes, ModelCard]:
-    """Return a ``.safetensors`` file with a module's ``state_dict``, and its card.
+    """Return a ``.safetensors`` file with a module's tensors, and its card.
 
-    The weight table has the trainable parameters and the running statistics. All other tensors are constants of the
-    file, so neither sketches nor noise change them.
+    The weight table has the trainable parameters and the running statistics of their layers. The frozen base is left
+    out. All other tensors are constants of the file, so neither sketches nor noise change them.
 
     Args:
         module: The ``torch.nn.Module``, which is not changed.
         data: Some examples, read without a card.
-        name, batch, task, class_names: As for `fleetfed.from_torch`.
+        name, batch, task, class_names, send_base: As for `fleetfed.from_torch`.
 
     Raises:
         ConfigError: The module cannot be trained on these examples.
     """
-    module = copy.deepcopy(module).cpu()
-    if not any(each.requires_grad for each in module.parameters()):
+    trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
+    if not trained:
         raise ConfigError("the module has no trainable parameters")
-    if wrong := [key for key, each in module.named_parameters() if each.dtype != torch.float32]:
+    if wrong := [key for key, each in trained.items() if each.dtype != torch.float32]:
         raise ConfigError(f"parameter {wrong[0]} is not float32. Call module.float()")
-    inputs, feeds, raw = _find_inputs(module.eval(), data)
-    output = _describe_output(module, raw, data, inputs, task)
+    base = find_base(module, trained)
+    local = {} if send_base else base
+    pinned = hash_base(module, local) if local else b""
+    module = copy_module(module, base).eval()
+    inputs, feeds, raw = _find_inputs(module, data)
+    output = _describe_output(module, raw, data, inputs, feeds, task)
     names = tuple(class_names) or (tuple(sorted(data.names)) if len(data.names) == output.classes else ())
-    state, aliases = {}, {}
-    first: dict[int, str] = {}
-    for key, tensor in module.state_dict(keep_vars=True).items():
-        if first.setdefault(id(tensor), key) == key:
-            state[key] = tensor
-        else:
-            aliases[key] = first[id(tensor)]
-    arrays = {key: each.detach().numpy().copy(order="C") for key, each in state.items()}
-    constants = {key for key, each in state.items() if not (each.requires_grad or _STATISTIC.search(key))}
-    with seeded(0), torch.no_grad():
-        forward(module.train(), inputs, feeds)
-    after = module.state_dict()
-    moved = [key for key in constants if state[key].is_floating_point() and not np.array_equal(after[key], arrays[key])]
-    if moved:
-        warnings.warn(
-            f"training changes {min(moved)}, but it is reset in every round. Only trainable parameters and running "
-            "statistics are aggregated",
-            stacklevel=2,
-        )
+    arrays, aliases = _read_tensors(module, without=local)
+    constants = {key for key in arrays if key in base or not (key in trained or _STATISTIC.search(key))}
+    _warn_of_lost_buffers(module, inputs, feeds)
     file, card = build_from_tensors(
         {key: each for key, each in arrays.items() if key not in constants},
         name=name or re.sub(r"[^a-z0-9_-]", "", type(module).__name__.lower())[: limits.MAX_ID] or "module",
@@ -84,16 +75,49 @@ def build_from_module(
         aliases=aliases,
     )
     outputs = (replace(output, class_names=names),)
-    card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True)
+    card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=pinned)
     try:
         return file, ModelCard.decode(card.encode())
     except RemoteProtocolError as error:
         raise ConfigError(f"model {card.name}: {error}") from error
 
 
+def _read_tensors(module: Any, *, without: Collection[str]) -> tuple[dict[str, Array], dict[str, str]]:
+    """Return copies of a module's tensors, and the first name of a tied tensor for each of its further names."""
+    arrays, aliases, first = {}, {}, dict[int, str]()
+    for key, tensor in module.state_dict(keep_vars=True).items():
+        if key in without:
+            continue
+        if first.setdefault(id(tensor), key) == key:
+            # NumPy has no bfloat16.
+            arrays[key] = (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy(force=True).copy("C")
+        else:
+            aliases[key] = first[id(tensor)]
+    return arrays, aliases
+
+
+def _warn_of_lost_buffers(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> None:
+    """Run the module in training mode, and warn if that changes a buffer that is not aggregated."""
+    buffers = module.state_dict().keys() & {key for key, each in module.named_buffers() if each.is_floating_point()}
+    before = {key: module.get_buffer(key).clone() for key in buffers if not _STATISTIC.search(key)}
+    with seeded(0), torch.no_grad():
+        forward(module.train(), inputs, feeds)
+    if moved := [key for key, each in before.items() if not torch.equal(module.get_buffer(key), each)]:
+        warnings.warn(
+            f"training changes {min(moved)}, but it is reset in every round. Only trainable parameters and running "
+            "statistics are aggregated",
+            stacklevel=2,
+        )
+
+
 def _find_inputs(module: Any, data: Dataset) -> tuple[tuple[Input, ...], dict[str, Array], Any]:
-    """Return the inputs, a trial batch and its outputs. Integer data is tried as indices, and then as numbers."""
+    """Return the inputs, a trial batch and its prediction. Integer data is tried as indices, and then as numbers."""
     parts = {name: part[np.arange(_TRIAL) % len(part)] for name, part in data.all_inputs.items()}
+    if hasattr(module, "prepare_decoder_input_ids_from_labels") and "decoder_input_ids" not in parts:
+        raise ConfigError(
+            f"an encoder-decoder model needs the input decoder_input_ids, but the examples have {', '.join(parts)}. "
+            "Add it, for example with DataCollatorForSeq2Seq(tokenizer, model)"
+        )
     has_table = any(isinstance(each, nn.Embedding | nn.EmbeddingBag) for each in module.modules())
     failure: Exception | None = None
     for dtype in (INT32, FLOAT32) if has_table else (FLOAT32,):
@@ -106,13 +130,7 @@ def _find_inputs(module: Any, data: Dataset) -> tuple[tuple[Input, ...], dict[st
         except Exception as error:  # noqa: BLE001
             failure = failure or error
             continue
-        if not torch.is_tensor(raw) or not raw.ndim or len(raw) != _TRIAL:
-            found = f"shape {tuple(raw.shape)}" if torch.is_tensor(raw) else f"a {type(raw).__name__}"
-            raise ConfigError(
-                f"the module returns {found} for a batch of {_TRIAL}, but must return one tensor with a row for each "
-                "example. Concatenate several outputs, and split them in the module's `loss`"
-            )
-        return inputs, feeds, raw
+        return inputs, feeds, _check_prediction(module, raw)
     shapes = ", ".join(f"{name} of shape {part.shape}" for name, part in parts.items())
     raise ConfigError(
         f"the module fails on a batch with {shapes}: {type(failure).__name__}: {failure}. Pass examples in the layout "
@@ -120,8 +138,51 @@ def _find_inputs(module: Any, data: Dataset) -> tuple[tuple[Input, ...], dict[st
     ) from failure
 
 
-def _describe_output(module: Any, raw: Any, data: Dataset, inputs: Sequence[Input], task: Task | None) -> Output:
+def _check_prediction(module: Any, outputs: Any) -> Any:
+    """Return the prediction among a trial batch's outputs. Warn if its loss would leave layers untrained."""
+    main = main_tensor(outputs)
+    if main is None or main.shape[:1] != (_TRIAL,):
+        found = f"a {type(outputs).__name__} without a tensor" if main is None else f"shape {tuple(main.shape)}"
+        raise ConfigError(
+            f"the module returns {found} for a batch of {_TRIAL}, expected a tensor with a row for each example. "
+            "Of several outputs, return the prediction first, or name it `logits`"
+        )
+    if main is not outputs and not hasattr(outputs, "logits") and custom_loss(module) is None:
+        unused = trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
+        if main.requires_grad:
+            gradients = torch.autograd.grad(main, list(trained.values()), torch.ones_like(main), allow_unused=True)
+            unused = {key: each for key, each in zip(trained, gradients, strict=True) if each is None}
+        if unused:
+            warnings.warn(
+                f"{min(unused)} is not trained, because the loss uses only the module's `logits` or first output. "
+                "Return the prediction first, or give the module a method loss(outputs, targets)",
+                stacklevel=2,
+            )
+    return main
+
+
+def _is_causal(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> bool:
+    """Return whether the first step's output is independent of later tokens, as a language model's is."""
+    name = token_input(feeds)
+    unmasked = {key: np.ones_like(each) if key == MASK else each for key, each in feeds.items()}
+    changed = feeds[name].copy()
+    changed[:, 1:] = changed[:, 1:] == 0
+    with seeded(0), torch.no_grad():
+        first = [main_tensor(forward(module, inputs, each))[:, 0] for each in (unmasked, unmasked | {name: changed})]
+    return bool(torch.allclose(*first, atol=1e-5))
+
+
+def _describe_output(
+    module: Any, raw: Any, data: Dataset, inputs: Sequence[Input], feeds: Mapping[str, Array], task: Task | None
+) -> Output:
     shape, y, custom = tuple(raw.shape[1:]) or (1,), data.y, custom_loss(module)
+    tokens, next_token = data.all_inputs[token_input(feeds)], False
+    # Without a model, ignored labels and those of a large vocabulary were read as numbers.
+    if data.all_targets.dtype.kind in "iu":
+        y = data.all_targets.astype(np.int64)
+    if feeds[token_input(feeds)].dtype == INT32 and len(shape) == 2 and tokens.shape[1:] == shape[:1]:
+        y = y if y.size else tokens.astype(np.int64)
+        next_token = custom is None and bool(repeats_tokens(tokens, y).all()) and _is_causal(module, inputs, feeds)
     if (
         len(shape) > 1
         and y.shape[1:] == shape[1:]
@@ -129,7 +190,11 @@ def _describe_output(module: Any, raw: Any, data: Dataset, inputs: Sequence[Inpu
         and _are_indices(y, shape[0])
     ):
         shape = (*shape[1:], shape[0])
+    # A custom loss may compare the input with an output of any shape.
+    if not y.size and custom is not None and len(inputs) == 1 and inputs[0].shape != shape:
+        task = Task.CUSTOM
     task = task or _guess_task(shape, y, has_loss=custom is not None)
+    autoencodes = task is Task.CUSTOM and not y.size
     if task is Task.CUSTOM and custom is None:
         raise ConfigError("the task `custom` needs a module with an attribute `loss`")
     if task is Task.RECONSTRUCTION and [each.shape for each in inputs] != [shape]:
@@ -139,7 +204,7 @@ def _describe_output(module: Any, raw: Any, data: Dataset, inputs: Sequence[Inpu
     classes = {Task.CLASSIFICATION: max(shape[-1], 2), Task.MULTI_LABEL: shape[-1]}.get(task, 0)
     single = task is Task.CLASSIFICATION and shape[-1] > 1
     standard = "cross_entropy" if single else "binary_cross_entropy" if classes else "mse_loss"
-    ignored = getattr(custom, "ignore_index", -100) if single else -100
+    ignored = getattr(custom, "ignore_index", IGNORED)
     return Output(
         shape=shape,
         task=task,
@@ -147,8 +212,10 @@ def _describe_output(module: Any, raw: Any, data: Dataset, inputs: Sequence[Inpu
         custom_loss=custom is not None,
         classes=classes,
         probabilities=bool(classes) and _ends_in_probabilities(raw),
-        ignore_class=None if ignored == -100 else ignored,
-        custom_target=y.shape[1:] if task is Task.CUSTOM else (),
+        ignore_class=ignored if single and (len(shape) > 1 or ignored != IGNORED) else None,
+        autoencodes=autoencodes,
+        next_token=next_token,
+        custom_target=inputs[0].shape if autoencodes else y.shape[1:] if task is Task.CUSTOM else (),
         steps=shape[:-1] if custom is None and task is not Task.RECONSTRUCTION else (),
     )
 
@@ -173,7 +240,7 @@ def _guess_task(shape: tuple[int, ...], y: Array, *, has_loss: bool) -> Task:
 
 def _are_indices(y: Array, scores: int) -> bool:
     """Return whether labels are integers. A single score can only tell 0 from 1, so it is a regression otherwise."""
-    return bool(y.size) and y.dtype.kind == "i" and (scores > 1 or int(y.max()) <= 1)
+    return bool(y.size) and y.dtype.kind == "i" and (scores > 1 or bool(np.isin(y, (0, 1)).all()))
 
 
 def _ends_in_probabilities(raw: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,12 +15,19 @@ from numpy.typing import ArrayLike
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
+from fleetfed.shared.data import files, functions
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.data.torch_data import is_dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, by_position, join
 
 Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
-"""Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table."""
+"""Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table.
+
+A dictionary of arrays and a PyTorch ``Dataset`` or ``DataLoader`` are examples too.
+"""
 FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 """The data of all devices: a list, a dictionary by device id, or a directory with a file for each."""
 
@@ -36,8 +44,12 @@ class DataSource:
         """Return the source of some data. ``defaults`` supplies the ``holdout`` if the data has none.
 
         Raises:
-            ConfigError: a setting is wrong.
+            ConfigError: a setting is wrong, or a PyTorch dataset cannot be read.
         """
+        if is_dataset(data):
+            return cls(defaults, _read_dataset(data, defaults, name))
+        if isinstance(data, Mapping) and any(map(_is_array, data.values())) and not data.keys() & {"path", "function"}:
+            return cls(defaults, dict(data))
         if not isinstance(data, str | Path | Mapping):
             return cls(defaults, data)
         given = data if isinstance(data, Mapping) else {"path": data}
@@ -45,6 +57,19 @@ class DataSource:
         table = as_toml({"holdout": defaults.holdout} | table)
         # Workers may have another working directory.
         return cls(build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
+
+
+def _is_array(value: object) -> bool:
+    return hasattr(value, "shape") or (isinstance(value, list) and any(map(np.ndim, value[:1])))
+
+
+def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[Any, Any, Any]:
+    """Return a PyTorch dataset as ``(x, y, sample_weight)``. Unlike it, arrays can be hashed and sent to any worker."""
+    intake = Intake(config, f"the {type(source).__name__} of {name}")
+    content = functions.read_dataset(source, intake, Targets())
+    for note in intake.describe(files.count(content, intake.where)):
+        warnings.warn(f"data of {name}: {note}", stacklevel=3)
+    return content.x if len(content.x) > 1 else content.x["x"], content.y, content.w
 
 
 def by_device(data: FleetData) -> dict[str, Data]:
@@ -61,6 +86,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
         return dict(datasets.files(Path(data)))
     if (
         not isinstance(data, Sized)
+        or is_dataset(data)
         or not len(data)
         or (isinstance(data, tuple | np.ndarray) and isinstance(data[0], np.ndarray))
     ):
@@ -77,7 +103,7 @@ def _ids(devices: int) -> list[str]:
 
 
 def partition(
-    x: ArrayLike,
+    x: ArrayLike | Mapping[str, ArrayLike],
     y: ArrayLike | Mapping[str, ArrayLike] | None = None,
     sample_weight: ArrayLike | Mapping[str, ArrayLike] | None = None,
     *,
@@ -89,7 +115,8 @@ def partition(
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
-        x: The examples, with shape (n, ...).
+        x: The examples, with shape (n, ...), or a dictionary of such arrays for several inputs. Alternatively, a
+            PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``.
         y: The labels or regression targets, with shape (n, ...). For several outputs, a list or dictionary of such
             arrays. None for an autoencoder.
         sample_weight: The sample weights, in the same form as ``y``.
@@ -108,7 +135,12 @@ def partition(
     Raises:
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
     """
-    xs, rng = np.asarray(x), np.random.default_rng(seed)
+    if is_dataset(x):
+        # One device's memory limit does not apply to the data of a whole fleet.
+        x, y, weights = _read_dataset(x, DataConfig(max_mib=1 << 20), "partition")
+        sample_weight = weights if sample_weight is None else sample_weight
+    xs = _for_each(np.asarray(next(iter(x.values()))), x, "x") if isinstance(x, Mapping) else np.asarray(x)
+    rng = np.random.default_rng(seed)
     ys = None if y is None else _for_each(xs, y, "y")
     arrays = (xs, ys) if sample_weight is None else (xs, ys, _for_each(xs, sample_weight, "sample_weight"))
 

@@ -235,7 +235,7 @@ class SimulatedRounds:
         self.server.run = run = replace(run, metrics=metrics.report(version, step.meta, sites, validation))
         if new := {name: variate for each in results for name, variate in each.variates.items()}:
             self.server.run = replace(run, variates=run.variates.updated(new, devices=len(self.devices)))
-        limits = [*step.limits, *update_limits(signed.plan.train, step.meta, config)]
+        limits = [*step.limits, *update_limits(signed.plan.train, step.meta, config, run.card)]
         if any(RejectReason.OUTLIER in each.declined.values() for each in results):
             limits.append(Limit.OUTLIERS)
         return {

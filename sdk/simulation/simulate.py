@@ -6,7 +6,7 @@ import os
 import tempfile
 import warnings
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -20,7 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.sdk import pytorch
+from fleetfed.sdk import flower, pytorch
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.cohort import cohort_for, cohort_warning
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
@@ -53,7 +53,7 @@ _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
 
 def simulate(
     model: Any,
-    data: FleetData,
+    data: FleetData | Sequence[Any] | Mapping[str, Any],
     rounds: int,
     *,
     validation: Data | None = None,
@@ -85,7 +85,8 @@ def simulate(
         model: A Keras model or file, a PyTorch module, the name of a built-in model, the path of a .tflite or
             .safetensors file with its card, or a `Run` to continue.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
-            Each entry is an ``(x, y)`` pair, a path or a ``[data]`` table.
+            Each entry is an ``(x, y)`` pair, a path, a ``[data]`` table, or a PyTorch ``Dataset`` or ``DataLoader``.
+            For a model from `from_flower`, each entry is a ``NumPyClient`` or a `FlowerTrainer`.
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
             ``early_stopping`` rounds without a better score. It stops with a warning after ten aborted rounds in a row,
             or when the privacy budget is spent.
@@ -141,7 +142,12 @@ def simulate(
     given = rounds_table(rounds, settings)
     reported = CallbackList(callbacks, given)
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
-    devices = _devices(data, device_labels or {}, defaults)
+    named = by_device(data)
+    if clients := flower.trainer_for(named):
+        if trainer is not None or validation is not None:
+            raise ConfigError("Flower clients train and evaluate the model themselves. Omit `trainer` and `validation`")
+        trainer, named = clients, dict.fromkeys(named, ())
+    devices = _devices(named, device_labels or {}, defaults)
     if isinstance(server, str):
         if server in ("adam", "yogi", "adagrad"):
             raise ConfigError(
@@ -166,7 +172,9 @@ def simulate(
     }
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     evaluator, sources = None, [device.data for device in devices]
-    start = pytorch.build(model, sources[0]) if pytorch.is_module(model) else as_run(model, seed=seed, data=sources[0])
+    if pytorch.is_module(model):
+        model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(named[devices[0].id]))
+    start = as_run(model, seed=seed, data=sources[0])
     # All tables are read in the order of the first one.
     card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
     start = replace(start, card=name_classes(card, (source.config.path for source in sources)))
@@ -206,7 +214,7 @@ def simulate(
             raise ConfigError("`checkpoint` cannot be combined with `privacy`, `replay` or a custom server object")
         functions = [each is not None for each in (combine, trainer, pace)]
         call = {
-            "first model": fingerprint([start.sha256, len(start.history)]),
+            "first model": fingerprint([start.sha256 + start.card.local_base.hex(), len(start.history)]),
             "data": fingerprint([(device.id, device.labels) for device in devices], sources),
             "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions, policy]),
         }
@@ -273,8 +281,9 @@ def _with_defaults(given: dict[str, Any], sites: list[int], *, combines: bool) -
     return merge(RoundConfig, {"aggregation": secure}, table)
 
 
-def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:
-    named = by_device(data)
+def _devices(
+    named: Mapping[str, Data], labels: Mapping[str, Mapping[str, str]], defaults: DataConfig
+) -> list[SimulatedDevice]:
     if unknown := labels.keys() - named.keys():
         raise ConfigError(f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(named)}")
     return [

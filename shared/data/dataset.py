@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared.data import files, fingerprints, functions, inputs, sources
+from fleetfed.shared.data import files, fingerprints, functions, inputs, sources, tokens
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
@@ -194,11 +194,14 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
     taken = inputs.fit(
         content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
     )
-    y = targets.fit(None if _repeats_input(content, card) else content.y, examples, where)
+    x, labels = {name: each.x for name, each in taken.items()}, None if _repeats_input(content, card) else content.y
+    if card and card.output.next_token:
+        labels = tokens.next_tokens(x, labels, where)
+    y = targets.fit(labels, examples, where)
     w = fit_weights(content.w, card, where)
     READING.left_out = intake.unusable, intake.is_full
     return Dataset(
-        {name: each.x for name, each in taken.items()},
+        x,
         y,
         tuple(each.scale for each in taken.values()),
         tuple(targets.names),

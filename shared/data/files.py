@@ -28,6 +28,7 @@ from fleetfed.shared.data.gzip_log import GzipLog
 from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text, read_lines
+from fleetfed.shared.data.tokens import TOKENS
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.system import progress
@@ -252,7 +253,7 @@ def from_arrays(
     elif targets.card is not None:
         y = {}
     others = [name for name in names if name not in (*y.values(), *w.values())]
-    inputs = _input_names(where, names, config, targets, others if y else ())
+    inputs = _input_names(where, names, config, targets, others if y or TOKENS in names else ())
     if not y and targets.needed:
         raise _missing(where, names, config.y, "set `y` to the name of the label array")
     if not w and config.sample_weight != SAMPLE_WEIGHT:

@@ -2,7 +2,8 @@
 
 A function returns ``(x, y)``, ``(x, y, sample_weight)``, or a dict with the arrays that an ``.npz`` would have. As in
 Keras, each of the three may be a dict by input or output, and the last two a list by output. A sensor may also yield a
-sequence of such batches. For an autoencoder, ``x`` alone is enough.
+sequence of such batches. For an autoencoder, ``x`` alone is enough. A PyTorch ``Dataset`` or ``DataLoader`` is read as
+such a sequence.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.shared.data import torch_data
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays
@@ -30,6 +32,8 @@ _MOST_EMPTY: Final = 1000
 """Batches without examples, one after the other, after which a sensor has no more."""
 _ENDLESS: Final = 100
 """Times the memory limit after which a function is taken to never return."""
+_LABELS: Final = ("labels", "label", "targets", "target")
+"""The usual names of the targets in the batches of PyTorch and Hugging Face."""
 
 
 def read(intake: Intake, targets: Targets) -> Content:
@@ -40,7 +44,9 @@ def read(intake: Intake, targets: Targets) -> Content:
         ConfigError: there is no such function.
     """
     config = intake.config
-    value = _call(config.function)
+    value = torch_data.from_tensor(_call(config.function))
+    if torch_data.is_dataset(value):
+        return read_dataset(value, intake, targets)
     if isinstance(value, tuple) and _is_ragged(value):
         value = (tuple([part] for part in example) for example in zip(*value, strict=True))
     if isinstance(value, tuple | Mapping | np.ndarray):
@@ -51,6 +57,12 @@ def read(intake: Intake, targets: Targets) -> Content:
             f"{config.function} returned {type(value).__name__}, expected (x, y) or an iterable of (x, y) pairs",
         )
     return join(_guarded(iter(value), config.function), intake, targets)
+
+
+def read_dataset(source: Any, intake: Intake, targets: Targets) -> Content:
+    """Return the examples of a PyTorch ``Dataset`` or ``DataLoader``. Raises like `read`."""
+    with torch_data.batches(source, intake.config.seed) as batches:
+        return join(_guarded(batches, intake.where), intake, targets)
 
 
 def _is_ragged(parts: tuple[Any, ...]) -> bool:
@@ -80,7 +92,9 @@ def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
     if main is None:
         intake.judge(0)
         raise DataError(DataProblem.MISSING, f"{intake.where}: there are no examples to train on")
-    odd = ConfigError(f"{intake.where} has batches with different shapes; all examples must have the same shape")
+    odd = ConfigError(
+        f"{intake.where} has batches with different shapes; all examples must have the same shape, so pad or crop them"
+    )
     intake.skip(odd, sum(each.seen for each in windows.values()) - main.seen)
     content, intake.owns_arrays = main.content().newest(intake), True
     intake.judge(main.seen, final=intake.is_full)
@@ -198,6 +212,7 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     """Return a function's result in the form of data read from a file."""
     x: Any
     x, y, w = (*value, None)[:3] if isinstance(value, tuple) and len(value) in (2, 3) else (value, None, None)
+    x = torch_data.from_tensor(x)
     if isinstance(x, np.ndarray) and x.dtype.names:
         x = {name: x[name] for name in x.dtype.names}
     several = isinstance(x, Mapping)
@@ -216,15 +231,32 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     except ValueError as error:
         message = f"{where}: x or y is not an array ({error}); all examples must have the same shape"
         raise DataError(DataProblem.UNREADABLE, message) from error
+    if several:
+        arrays = _with_configured_names(arrays, config, targets)
     try:
         return from_arrays(where, list(arrays), arrays.__getitem__, config, targets)._replace(columns=columns)
     except ConfigError as error:
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
 
 
+def _with_configured_names(arrays: dict[str, Array], config: DataConfig, targets: Targets) -> dict[str, Array]:
+    """Rename a batch such as ``{"image": ..., "label": ...}``, and drop its text, which cannot be an input."""
+    stems = tuple(f"{each}_".casefold() for each in (config.y, config.sample_weight))
+    known = {name: part for name, part in arrays.items() if f"{name}_".casefold().startswith(stems)}
+    inputs = {name: part for name, part in arrays.items() if name not in known}
+    expected = {config.x, *(each.name for each in (targets.card.inputs if targets.card else ()))}
+    label = next((name for name in _LABELS if name in inputs.keys() - expected), None)
+    if label and not any(f"{name}_".casefold().startswith(stems[0]) for name in known):
+        known[config.y] = inputs.pop(label)
+    inputs = {name: part for name, part in inputs.items() if part.dtype.kind != "U" or name in expected} or inputs
+    if len(inputs) == 1 and not inputs.keys() & expected:
+        inputs = {config.x: inputs.popitem()[1]}
+    return inputs | known
+
+
 def _as_array(value: Any) -> Array:
     """Return an array in which a missing number is NaN and not None."""
-    array = np.asarray(value)
+    array = np.asarray(torch_data.from_tensor(value))
     if array.dtype == object and any(each is None for each in array.flat):
         with suppress(ValueError, TypeError):
             return array.astype(np.float32)

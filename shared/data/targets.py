@@ -22,7 +22,7 @@ from fleetfed.shared.model.arrays import (
 from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536
-"""Classes that any model may have."""
+"""Classes that labels may have while there is no model."""
 
 
 class Targets:
@@ -56,7 +56,7 @@ class Targets:
     @property
     def needed(self) -> bool:
         """Return whether examples need labels."""
-        return any(not each.autoencodes for each in self.outputs)
+        return any(not (each.autoencodes or each.next_token) for each in self.outputs)
 
     @property
     def of_classes(self) -> bool:
@@ -175,7 +175,7 @@ class Targets:
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
         elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and self._is_one_hot(y, where):
-            y = np.concatenate([block.argmax(axis=-1).astype(np.uint16) for block in blocks(y)])
+            y = np.concatenate([block.argmax(axis=-1).astype(np.min_scalar_type(y.shape[-1])) for block in blocks(y)])
         if y.dtype.kind == "b":
             y = y.view(np.int8)
         if self.card is None and y.dtype.kind in "iuf":

@@ -150,6 +150,7 @@ class Output:
         ignore_class: a label that counts neither in the loss nor in a metric, or None.
         padding: the steps that count neither in the loss nor in a metric, or None.
         autoencodes: whether the input is the target if the data has none.
+        next_token: whether each step's target is the following token of the input; see `fleetfed.shared.data.tokens`.
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
     """
@@ -159,12 +160,13 @@ class Output:
     task: Task = Task.CLASSIFICATION
     loss: _Text = "sparse_categorical_crossentropy"
     custom_loss: bool = field(default=False, metadata=codec.SPARSE)
-    classes: Annotated[int, Range(0, 65_536)] = 0
+    classes: Annotated[int, Range(0, 1 << 20)] = 0
     class_names: Annotated[tuple[_Text, ...], Length(0, 65_536)] = field(default=(), metadata=codec.SPARSE)
     probabilities: bool = False
     ignore_class: Annotated[int, Range(-(2**31), 2**31 - 1)] | None = field(default=None, metadata=codec.SPARSE)
     padding: Padding | None = field(default=None, metadata=codec.SPARSE)
     autoencodes: bool = field(default=False, metadata=codec.SPARSE)
+    next_token: bool = field(default=False, metadata=codec.SPARSE)
     custom_target: _Shape = field(default=(), metadata=codec.SPARSE)
     steps: _Shape = field(default=(), metadata=codec.SPARSE)
 
@@ -291,6 +293,8 @@ class ModelCard:
         batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
+        always_live: whether the trainer cannot freeze batch statistics, so that every round must average them.
+        local_base: SHA-256 of the frozen PyTorch tensors that the file leaves out; empty if it has all tensors.
         clips: whether its training signatures can clip gradients (`optimizers`).
         optimizer: what the model was compiled with, or None.
         signatures: names of the .tflite's signatures, sorted: `SIGNATURES` and any more, or `INFERENCE` alone; empty
@@ -311,6 +315,8 @@ class ModelCard:
     batchwise: bool = field(default=False, metadata=codec.SPARSE)
     tensors: Annotated[tuple[TensorSlot, ...], Length(1, limits.MAX_TENSORS)]
     kinds: Annotated[tuple[TensorKind, ...], Length(0, limits.MAX_TENSORS)] = ()
+    always_live: bool = field(default=False, metadata=codec.SPARSE)
+    local_base: Annotated[bytes, Length(0, 32)] = field(default=b"", metadata=codec.SPARSE)
     clips: bool = False
     optimizer: OptimizerSettings | None = field(default=None, metadata=codec.SPARSE)
     signatures: Annotated[tuple[_Text, ...], Length(0, 64)] = SIGNATURES

@@ -1,19 +1,16 @@
 """Give a PyTorch module the signatures of a trainable .tflite, so that `Model` trains both in the same way.
 
-The module is always local code. The model file is a ``.safetensors`` with its ``state_dict``, so nothing that arrives
+The module is always local code. The model file is a ``.safetensors`` with its tensors, so nothing that arrives
 over the network is unpickled or executed. Import this module only where PyTorch is needed.
 """
 
 from __future__ import annotations
 
-import copy
-import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-import safetensors.torch
 import torch
 from torch import nn
 from torch.nn import functional
@@ -22,40 +19,15 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.card import SIGNATURES, Input, ModelCard, Task, TensorKind
-from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.model.scores import counted, score_examples
+from fleetfed.shared.model.torch_outputs import main_tensor, select_example
+from fleetfed.shared.model.torch_state import check_base, copy_module, load_state
 from fleetfed.shared.system.plugins import load_function
 from fleetfed.shared.wire.metric import Metric
 
 _LOCK: Final = threading.RLock()
 """PyTorch has one random generator and one thread pool in a process, so simulated devices take turns."""
 _TINY: Final = 1e-7
-
-
-def read_state(file: bytes) -> dict[str, Any]:
-    """Return the ``state_dict`` in a model file. A tied tensor is stored once, and its other names are metadata.
-
-    Raises:
-        ConfigError: The file is not a valid ``.safetensors``.
-    """
-    try:
-        state: dict[str, Any] = safetensors.torch.load(file)
-        metadata = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")]).get("__metadata__") or {}
-        return state | {alias: state[name] for alias, name in json.loads(metadata.get("aliases", "{}")).items()}
-    except (safetensors.SafetensorError, KeyError, ValueError, TypeError, AttributeError) as error:
-        raise ConfigError(f"the model is not a valid .safetensors file: {error}") from error
-
-
-def load_state(module: Any, file: bytes) -> None:
-    """Copy a model file's tensors into a module.
-
-    Raises:
-        ConfigError: They differ in their names or shapes.
-    """
-    try:
-        module.load_state_dict(read_state(file))
-    except RuntimeError as error:
-        detail = " ".join(str(error).split())[:400]
-        raise ConfigError(f"the PyTorch module does not match the model. {detail}") from error
 
 
 def forward(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> Any:
@@ -70,6 +42,15 @@ def custom_loss(module: Any) -> Any:
     """Return a module's own ``loss(outputs, targets)``; None if it has none."""
     loss = getattr(module, "loss", None)
     return loss if callable(loss) else None
+
+
+def normalizations(module: Any) -> dict[str, Any]:
+    """Return the layers that have running statistics, by the name of their mean in the ``state_dict``."""
+    return {
+        f"{name}.running_mean".lstrip("."): each
+        for name, each in module.named_modules()
+        if getattr(each, "running_mean", None) is not None
+    }
 
 
 @contextmanager
@@ -94,8 +75,9 @@ class TorchGraph:
     def __init__(self, module: Any, file: bytes, card: ModelCard) -> None:
         if not card.inputs:
             raise ConfigError(f"model {card.name} is not for a PyTorch module. Create it with fleetfed.from_torch()")
-        self._card, self._module = card, copy.deepcopy(module)
-        load_state(self._module, file)
+        base = check_base(module, card)
+        self._card, self._module = card, copy_module(module, base)
+        load_state(self._module, file, base)
         if card.output.custom_loss != (custom_loss(module) is not None):
             raise ConfigError(
                 f"model {card.name} was built with the loss {card.output.loss}, but the module has "
@@ -113,7 +95,9 @@ class TorchGraph:
         self._module.requires_grad_(False)
         for index in self._trained:
             self._tensors[index].requires_grad_()
-        self._norms = [each for each in self._module.modules() if getattr(each, "running_mean", None) is not None]
+        norms, names = normalizations(self._module), {slot.name for slot in card.tensors}
+        self._norms = list(norms.values())
+        self._frozen_norms = [each for name, each in norms.items() if name not in names]
         for norm in self._norms:
             norm.momentum = 1 - optimizers.MOMENTUM
         self._anchor: dict[int, Any] = {}
@@ -148,16 +132,19 @@ class TorchGraph:
             return {"loss": loss, "score": loss}
         x = join({each.name: feeds[each.name] for each in inputs}) if len(inputs) > 1 else feeds[inputs[0].name]
         scores = score_examples(self._card, self._as_in_card(raw).cpu().numpy(), x, feeds.get("y", x))
-        return {"loss": loss, "score": scores.sum()}
+        if self._card.output.ignore_class is None:
+            return {"loss": loss, "score": scores.sum()}
+        steps = counted(self._card, self._card.output, x, feeds["y"]).reshape(len(x), -1).sum(axis=1)
+        return {"loss": loss, "score": len(x) * (scores @ steps) / max(steps.sum(), 1), "count": steps.sum()}
 
     def _train(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
         """Take one step by the rule in `optimizers`."""
         batch = self._without_padding(feeds)
         self._module.train()
         # PyTorch rejects the batch statistics of a single example, which the last batch of an epoch may be.
-        if not feeds["live"].item() or len(batch["w"]) == 1:
-            for norm in self._norms:
-                norm.eval()
+        live = feeds["live"].item() and len(batch["w"]) > 1
+        for norm in self._frozen_norms if live else self._norms:
+            norm.eval()
         with torch.enable_grad():
             loss = self._loss(forward(self._module, self._card.inputs, batch), batch)
             weights = [self._tensors[index] for index in self._trained]
@@ -209,11 +196,12 @@ class TorchGraph:
         return {name: feeds[name][feeds["w"] > 0] for name in names if name in feeds}
 
     def _as_in_card(self, raw: Any) -> Any:
-        """Return a module's outputs in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
-        output = self._card.output
+        """Return a module's prediction in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
+        output, raw = self._card.output, main_tensor(raw).float()
         if (
             output.task is Task.CLASSIFICATION
             and raw.ndim > 2
+            and not output.next_token
             and raw.shape[1:] == (output.shape[-1], *output.shape[:-1])
         ):
             raw = raw.movedim(1, -1)
@@ -221,23 +209,25 @@ class TorchGraph:
 
     def _loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
         """Return a batch's loss: the weighted sum over its examples, divided by their number."""
-        output = self._card.output
+        output, main = self._card.output, main_tensor(raw)
         y, w = (
-            torch.tensor(each, device=raw.device)
+            torch.tensor(each, device=main.device)
             for each in (feeds.get("y", feeds[self._card.inputs[0].name]), feeds["w"])
         )
         y = y.long() if output.task is Task.CLASSIFICATION and output.shape[-1] > 1 else y.float()
         if output.custom_loss:
-            y = y.reshape(raw.shape) if y.is_floating_point() and output.task is not Task.CUSTOM else y
-            if (w == 1).all():
-                return self._module.loss(raw, y).mean()
-            raw, y = torch.atleast_1d(raw, y)
-            each = [self._module.loss(raw[at : at + 1], y[at : at + 1]).mean() for at in range(len(w))]
+            y = y.reshape(main.shape) if y.is_floating_point() and output.task is not Task.CUSTOM else y
+            if (w == w[0]).all():
+                return self._module.loss(raw, y).mean() * w[0]
+            each = [self._module.loss(select_example(raw, at, len(w)), y[at : at + 1]).mean() for at in range(len(w))]
             return (torch.stack(each) * w).mean()
         scores = self._as_in_card(raw)
         if not y.is_floating_point():
             logits = scores.clamp(min=_TINY).log() if output.probabilities else scores
-            losses = functional.cross_entropy(logits.movedim(-1, 1), y, reduction="none")
+            losses = functional.cross_entropy(logits.flatten(0, -2), y.flatten(), reduction="none").reshape(y.shape)
+            if output.ignore_class is not None:
+                # PyTorch's mean is over the labels that are not ignored.
+                losses = losses * (y.numel() / (y != output.ignore_class).sum().clamp(min=1))
         elif output.classes:
             logits = scores.logit(_TINY) if output.probabilities else scores
             losses = functional.binary_cross_entropy_with_logits(
@@ -246,7 +236,7 @@ class TorchGraph:
         else:
             losses = (scores - y.reshape(scores.shape)).square().mean(-1)
         if "w_y" in feeds:
-            losses = losses * torch.tensor(feeds["w_y"], device=raw.device)
+            losses = losses * torch.tensor(feeds["w_y"], device=main.device)
         return (losses.reshape(len(w), -1).mean(1) * w).mean()
 
 

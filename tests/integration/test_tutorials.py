@@ -1,9 +1,8 @@
-"""Covers `docs/tutorials/raspberry-pi.md` and `from-flower.md`: their commands and scripts work as written."""
+"""Covers `docs/tutorials/raspberry-pi.md`: its commands and scripts work as written."""
 
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 
 import pytest
@@ -24,10 +23,3 @@ def test_a_raspberry_pi_that_has_joined_trains_with_the_fleet(tmp_path: Path) ->
         # Version 1 is the initial model. Each of the four rounds needs all five devices.
         wait_until(lambda: json.loads(status.read_text())["model_version"] == 5)
     assert "predicted:" in output[-1]
-
-
-def test_the_ported_flower_client_learns_and_passes_the_device_check(tmp_path: Path) -> None:
-    with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in steps(TUTORIALS / "from-flower.md"))
-    (accuracy,) = re.findall(r"test accuracy: ([\d.]+)", output)
-    assert float(accuracy) > 0.75

@@ -30,6 +30,37 @@ def digits() -> tuple[Any, Any]:
     return whole.x[order].reshape(-1, 1, 8, 8), whole.y[order]
 
 
+def loader() -> Any:
+    return torch.utils.data.DataLoader(torch.utils.data.StackDataset(*digits()), 32, shuffle=True)
+
+
 def predict(module: Any, x: Any) -> Any:
     with torch.no_grad():
         return module.eval()(torch.tensor(x)).numpy()
+
+
+def with_base(seed: int = 1) -> Any:
+    """A random head on a frozen base that depends only on the seed."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        base = cnn(0)[:-1].requires_grad_(False)
+    return nn.Sequential(base, nn.Linear(256, 10))
+
+
+def with_other_base() -> Any:
+    return with_base(2)
+
+
+class Vae(nn.Module):  # type: ignore[misc]
+    def __init__(self) -> None:
+        super().__init__()
+        self.encoder, self.decoder = nn.Linear(64, 8), nn.Linear(4, 64)
+
+    def forward(self, x: Any) -> Any:
+        mean, log_variance = self.encoder(x.flatten(1)).chunk(2, dim=1)
+        return self.decoder(mean + torch.randn_like(mean) * (log_variance / 2).exp()), mean, log_variance
+
+    def loss(self, outputs: Any, x: Any) -> Any:
+        decoded, mean, log_variance = outputs
+        divergence = (mean.square() + log_variance.exp() - 1 - log_variance).mean()
+        return 4 * (decoded - x.flatten(1)).square().mean() + 0.1 * divergence

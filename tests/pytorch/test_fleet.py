@@ -24,7 +24,8 @@ from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
-from tests.pytorch.nets import cnn, digits, predict
+from fleetfed.shared.wire.messages import Command
+from tests.pytorch.nets import cnn, digits, predict, with_base
 
 pytestmark = pytest.mark.torch
 X, Y = digits()
@@ -67,6 +68,34 @@ async def test_pytorch_fleet_and_simulation_produce_the_same_model(
     assert fleetfed.simulate(start, data, ROUNDS, replay=state, progress=False).sha256 == run.sha256
 
 
+async def test_device_with_another_base_says_so_while_the_others_train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+    torch.manual_seed(1)
+    async with prepared(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}) as local:
+        local.settings = dataclasses.replace(
+            local.settings,
+            model=fleetfed.from_torch(with_base(), X, Y).save(tmp_path / "head.safetensors"),
+            validation=None,
+            data={name: {"function": "tests.pytorch.nets:loader"} for name in local.devices},
+            tables={"autostart": False},
+            device={"torch_module": "base:module"},
+        )
+        for name, function in zip(local.devices, ("with_base", "with_base", "with_other_base"), strict=True):
+            local.directory.role(name).mkdir(parents=True)
+            (local.directory.role(name) / "base.py").write_text(f"from tests.pytorch.nets import {function} as module")
+        await local.start()
+        await local.until(lambda status: True)
+        fleet = fleetfed.Fleet(local.directory.operator)
+        run = await asyncio.to_thread(fleet.fit, 2, progress=False)
+        await asyncio.to_thread(wait_until, lambda: "other_base" in str(fleet.request(Command.FLEET_DEVICES)))
+        assert not (local.directory.role("d-03") / "state/release/model.json").exists()
+    assert [row["contributors"] for row in run.history] == [2, 2]
+    assert run.state_dict().keys() == {"1.weight", "1.bias"}
+    assert np.mean(predict(run.to_torch(with_base()), X).argmax(axis=1) == Y) > 0.8
+
+
 def device(directory: Path, module: str) -> DeviceConfig:
     broker, data = DeviceEndpoint(host="none"), DataConfig(path=directory)
     return DeviceConfig(identity=directory, state=directory, broker=broker, data=data, torch_module=module)
@@ -97,3 +126,23 @@ def test_an_autoencoder_gets_personal_layers_and_an_anomaly_threshold(tmp_path: 
     assert "fleet" in current.about
     assert current.anomaly(x[1000:]).is_anomaly.mean() < 0.04
     assert current.anomaly(1 - x[1000:]).is_anomaly.all()
+
+
+class WithCode(torch.nn.Linear):  # type: ignore[misc]
+    """Returns a reconstruction and two more values."""
+
+    def __init__(self) -> None:
+        super().__init__(64, 66)
+
+    def loss(self, outputs: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        return (outputs[:, :64] - x).square().mean() + outputs[:, 64:].square().mean()
+
+
+def test_autoencoder_with_a_longer_output_is_released_without_an_anomaly_threshold(tmp_path: Path) -> None:
+    x = X.reshape(-1, 64)
+    Examples(tmp_path).extend(x)
+    run, trainer = fleetfed.from_torch(WithCode(), x, x), make_trainer(device(tmp_path, f"{__name__}:WithCode"))
+    releases = Releases(ReleaseConfig(), tmp_path / "release", trainer, lambda _: None)
+    held = HeldModel(version=1, sha256=bytes.fromhex(run.sha256), card=bytes(16))
+    releases.release(held, run.card, run.save(tmp_path / "1.safetensors"), bool, decision=decision_for(held))
+    assert "anomaly" not in CurrentModel(tmp_path / "release", module=WithCode()).about

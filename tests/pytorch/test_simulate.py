@@ -177,7 +177,7 @@ def test_image_directories_use_the_channel_layout_of_the_example_input(tmp_path:
 @pytest.mark.parametrize(
     ("module", "y", "message"),
     [
-        (nn.LSTM(4, 2), FOUR[:, :2], "returns a tuple"),
+        (nn.Sequential(nn.Linear(4, 2), nn.Flatten(0)), FOUR[:, :2], "a row for each example"),
         (nn.Linear(4, 2).double(), FOUR[:, :2], "not float32"),
         (nn.ReLU(), FOUR, "no trainable parameters"),
         (nn.Linear(4, 2), FOUR[:, :3], r"Give the module a method loss"),

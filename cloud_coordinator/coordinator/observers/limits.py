@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Obse
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.limits import update_limits
+from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control.limits import Limit, limit_warnings
 
 _log = logging.getLogger(__name__)
@@ -28,12 +29,14 @@ class LimitObserver(Observer):
     history: Sequence[RoundRecord]
     quarantine: QuarantineList
     releases: Observer
+    versions: Versions
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the limits to the row of a round that made a version."""
         if result.made is None:
             return Findings()
-        found = [*result.made.limits, *update_limits(result.plan.train, result.made.meta, result.config)]
+        card = self.versions.card(self.versions.recent[0])
+        found = [*result.made.limits, *update_limits(result.plan.train, result.made.meta, result.config, card)]
         if result.updates.outliers(result.exchanges):
             found.append(Limit.OUTLIERS)
         if any(not each.by for each in self.quarantine.current.quarantined.values()):

@@ -53,7 +53,8 @@ class SecureConfig(_Aggregation):
         update_bytes: The maximum size of an update's body and the target size of a patch, in bytes.
             Devices send a count sketch of an update that would be larger. By default, a sketch starts at 40,000 bytes
             or half a bit per parameter, whichever is more, and grows if its noise costs progress. A number is a hard
-            limit, under which the step is damped instead. 0 sends every value.
+            limit, under which the step is damped instead. 0 sends every value, as a PyTorch model with a local
+            base does by default.
     """
 
     mode: Literal[Mode.SECURE] = Mode.SECURE

@@ -102,7 +102,7 @@ class RoundConfig:
             the first table whose ``labels`` it matches.
         statistics_rounds: The number of initial rounds in which a new model's batch normalization statistics are
             updated. They are frozen afterwards. Higher values reduce accuracy if sensors differ. 0 keeps the model's
-            original statistics, which is always the case with differential privacy.
+            original statistics, which is always the case with differential privacy. Flower clients ignore this setting.
         aggregation: How updates are summed (``[rounds.aggregation]``).
         privacy: The differential privacy settings (``[rounds.privacy]``). If omitted, no noise is added.
         quarantine_strikes: The number of outlier updates in 20 rounds after which a device is quarantined. A single

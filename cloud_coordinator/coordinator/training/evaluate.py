@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from dataclasses import replace
 from typing import Any, Final
 
@@ -29,7 +30,8 @@ from fleetfed.shared.wire.metric import Metric
 _log = logging.getLogger(__name__)
 
 _CHUNK: Final = 256
-"""Examples whose predictions are counted at once."""
+_CHUNK_SCORES: Final = 1 << 22
+"""Most examples, and most of their scores, that are counted at once."""
 
 
 class Evaluator:
@@ -89,8 +91,9 @@ class Evaluator:
         total = np.zeros(query.size)
         with Model(file, card, module=self._module) as model:
             # The outputs of a segmentation or a language model would not fit into the memory together.
-            for start in range(0, len(data), _CHUNK):
-                x, y = batches(model, data, np.arange(start, min(start + _CHUNK, len(data))))
+            chunk = min(_CHUNK, math.ceil(_CHUNK_SCORES / math.prod(card.output.shape)))
+            for start in range(0, len(data), chunk):
+                x, y = batches(model, data, np.arange(start, min(start + chunk, len(data))))
                 try:
                     total += count_predictions(query, card, model.infer(x), x, y)
                 except ValueError:

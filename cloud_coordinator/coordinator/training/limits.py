@@ -9,6 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.control.limits import Limit
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
 _TRUNCATED: Final = 0.1
@@ -17,7 +18,7 @@ _UNEQUAL: Final = 1.003
 """The ratio of two means from which they differ by more than rounding."""
 
 
-def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig) -> Iterator[Limit]:
+def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card: ModelCard) -> Iterator[Limit]:
     """Yield the limits that applied before the updates were summed. A DP round has no reports that show any."""
     if not meta.clipped:
         return
@@ -30,7 +31,8 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig) -> It
     if not is_truncated and _caps_weights(train, meta):
         yield Limit.WEIGHT_CAP
     slots = sum(each for i, each in enumerate(train.sketch) if i not in quantization.statistics)
-    if 8 * slots // (WORD_BITS // quantization.lane_bits) > config.narrow_lane_budget(train.dimension) > 0:
+    budget = 0 if card.local_base else config.narrow_lane_budget(train.dimension)
+    if 8 * slots // (WORD_BITS // quantization.lane_bits) > budget > 0:
         yield Limit.ENLARGED
 
 

@@ -110,7 +110,7 @@ def training_purpose(
         )
     class_weights(config.training.class_weight, card)
     analytics = _with_counts(analytics, config, card)
-    live = history.rounds < config.statistics_rounds
+    live = card.always_live or history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, training, live=live)
     sketch: tuple[int, ...] = ()
     if budget := config.narrow_lane_budget(card.parameters):
@@ -119,7 +119,10 @@ def training_purpose(
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
-        if config.aggregation.sizes_sketch:
+        if config.aggregation.sizes_sketch and card.local_base:
+            # Fine-tuning is short, and a sketch's noise costs an adapter much of its progress before the sketch grows.
+            sketch = slots(budget=_LARGEST)
+        elif config.aggregation.sizes_sketch:
             sketch = tuple(map(min, enlarge(slots(budget=budget), card, base.clips.undone), slots(budget=_LARGEST)))
         else:
             counts = count_words(analytics.counts) if analytics else 0

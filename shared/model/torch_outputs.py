@@ -1,0 +1,49 @@
+"""Read what a PyTorch module returns: a tensor, or tensors in mappings, tuples, lists and dataclasses."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass, replace
+from typing import Any
+
+import torch
+
+
+def main_tensor(outputs: Any) -> Any:
+    """Return the prediction: the output named ``logits``, or else the first tensor that is not named ``loss``.
+
+    Returns:
+        None if there is no such tensor.
+    """
+    if torch.is_tensor(outputs):
+        return outputs
+    parts = _parts(outputs)
+    first = parts.get("logits", getattr(outputs, "logits", None))
+    candidates = (first, *(each for name, each in parts.items() if name != "loss"))
+    found = (main_tensor(each) for each in candidates if each is not None)
+    return next((each for each in found if each is not None), None)
+
+
+def select_example(outputs: Any, index: int, examples: int) -> Any:
+    """Return the outputs of a batch as those of one of its examples. Tensors without a batch axis stay whole."""
+    if torch.is_tensor(outputs):
+        return outputs[index : index + 1] if outputs.shape[:1] == (examples,) else outputs
+    parts = {name: select_example(each, index, examples) for name, each in _parts(outputs).items()}
+    if isinstance(outputs, Mapping):
+        selected: Any = copy.copy(outputs)
+        # Hugging Face's outputs forbid `update`.
+        for name, each in parts.items():
+            selected[name] = each
+        return selected
+    if isinstance(outputs, tuple | list):
+        return type(outputs)(*parts.values()) if hasattr(outputs, "_fields") else type(outputs)(parts.values())
+    return replace(outputs, **parts) if parts else outputs
+
+
+def _parts(outputs: Any) -> dict[Any, Any]:
+    if isinstance(outputs, Mapping):
+        return dict(outputs)
+    if isinstance(outputs, tuple | list):
+        return dict(enumerate(outputs))
+    return {each.name: getattr(outputs, each.name) for each in fields(outputs)} if is_dataclass(outputs) else {}

@@ -1,0 +1,107 @@
+"""Split a PyTorch module's tensors between the model file and the frozen base, which every machine loads itself."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import safetensors.torch
+import torch
+from torch import nn
+
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.card import ModelCard
+
+_REPLACED: Final = "original_module"
+"""Where peft keeps a layer whose copy it trains. That layer never runs, and a new head differs on every machine."""
+_HASHES: Final[WeakKeyDictionary[Any, tuple[object, bytes]]] = WeakKeyDictionary()
+
+
+def find_base(module: Any, trained: Collection[str]) -> dict[str, Any]:
+    """Return the base by name: all parameters but the trained ones, and the buffers of wholly frozen submodules."""
+    learning = {id(each) for name, each in module.named_parameters(remove_duplicate=False) if name in trained}
+    frozen = {id(each) for each in module.parameters()} - learning
+    for part in module.modules():
+        if (own := {id(each) for each in part.parameters()}) and not own & learning:
+            frozen.update(map(id, part.buffers()))
+    return {name: each for name, each in module.state_dict(keep_vars=True).items() if id(each) in frozen}
+
+
+def hash_base(module: Any, base: Mapping[str, Any]) -> bytes:
+    """Return the SHA-256 of the names, dtypes, shapes and values of a module's base."""
+    tensors = {name: base[name].detach() for name in sorted(base) if _REPLACED not in name.split(".")}
+    # A round opens the model several times. Sums reveal a changed base much faster than hashing it again.
+    stamp = [(name, each.data_ptr(), each.sum(dtype=torch.float32).item()) for name, each in tensors.items()]
+    if (known := _HASHES.get(module)) and known[0] == stamp:
+        return known[1]
+    digest = hashlib.sha256()
+    for name, each in tensors.items():
+        digest.update(json.dumps([name, str(each.dtype), list(each.shape)]).encode())
+        digest.update(each.cpu().contiguous().view(-1).view(torch.uint8).numpy())
+    _HASHES[module] = stamp, digest.digest()
+    return digest.digest()
+
+
+def check_base(module: Any, card: ModelCard) -> dict[str, Any]:
+    """Return the module's tensors that the model file leaves out, by name.
+
+    Raises:
+        DataError: They do not have the hash in the card.
+    """
+    if not card.local_base:
+        return {}
+    base = find_base(module, {slot.name for slot in card.tensors})
+    if (found := hash_base(module, base)) != card.local_base:
+        raise DataError(
+            DataProblem.OTHER_BASE,
+            f"the PyTorch module has another frozen base than model {card.name} (expected SHA-256 "
+            f"{card.local_base.hex()[:12]}, found {found.hex()[:12]}). Load the same pretrained weights with the same "
+            "dtype and adapters, and restart. If frozen layers are random, use from_torch(..., send_base=True)",
+        )
+    return base
+
+
+def copy_module(module: Any, base: Mapping[str, Any]) -> Any:
+    """Return a copy of a module that shares the memory of the base's parameters. Training it leaves them unchanged."""
+    # An embedding with `max_norm` rescales its weight in place, even if that is frozen.
+    written = {id(each) for part in module.modules() if getattr(part, "max_norm", None) for each in part.parameters()}
+    shared = {
+        id(each): nn.Parameter(each.detach(), requires_grad=False)
+        for each in base.values()
+        if type(each) is nn.Parameter and id(each) not in written
+    }
+    return copy.deepcopy(module, shared)
+
+
+def read_state(file: bytes) -> dict[str, Any]:
+    """Return the tensors in a model file. A tied tensor is stored once, and its other names are metadata.
+
+    Raises:
+        ConfigError: The file is not a valid ``.safetensors``.
+    """
+    try:
+        state: dict[str, Any] = safetensors.torch.load(file)
+        metadata = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")]).get("__metadata__") or {}
+        return state | {alias: state[name] for alias, name in json.loads(metadata.get("aliases", "{}")).items()}
+    except (safetensors.SafetensorError, KeyError, ValueError, TypeError, AttributeError) as error:
+        raise ConfigError(f"the model is not a valid .safetensors file: {error}") from error
+
+
+def load_state(module: Any, file: bytes, base: Collection[str]) -> None:
+    """Copy a model file's tensors into a module. The file must have exactly the tensors that are not in the base.
+
+    Raises:
+        ConfigError: They differ in their names or shapes.
+    """
+    state, mismatch = read_state(file), "the PyTorch module does not match the model"
+    if odd := state.keys() ^ (module.state_dict().keys() - set(base)):
+        found = f"The model file {'has an unexpected' if min(odd) in state else 'lacks the'} tensor {min(odd)}"
+        raise ConfigError(f"{mismatch}. {found}. Use the same module everywhere")
+    try:
+        module.load_state_dict(state, strict=False)
+    except RuntimeError as error:
+        raise ConfigError(f"{mismatch}. {' '.join(str(error).split())[:400]}") from error
