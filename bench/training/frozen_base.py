@@ -4,8 +4,8 @@ Each device has 160 images of 96 x 96 pixels, and trains for three epochs. The s
 fleet has two, with secure rounds and 20 % held-out examples. Its figure is all that one device and its training process
 do from one round to the next. One update is also compared with Keras's `fit`.
 
-Exit status 1: the update differs, or the simulation or the training process needs more than a tenth of the time. The
-device's total has no limit. It includes patching and verifying the model file, which the cache does not change.
+Exit status 1: the update differs, or a time exceeds a tenth of that without the cache. The device's total includes
+patching and verifying the model file, which the cache does not change.
 
     python -m bench.training.frozen_base
 """
@@ -137,8 +137,8 @@ def main() -> int:
             times = "{:15.2f} {:11.2f} {:19.2f}".format(*rows[-1])
             print(f"{file.stem:7} {file.stat().st_size / 1000:9.0f} {times}  {error:.0e} (limit {MOST_ERROR:.0e})")
     ratios = np.divide(rows[1], rows[0])
-    print("ratio {:27.3f} {:11.3f} {:19.3f}".format(*ratios), f" (limit {MOST_TIME}, except for the device)")
-    return int(ratios[[0, 2]].max() > MOST_TIME or not error < MOST_ERROR)
+    print("ratio {:27.3f} {:11.3f} {:19.3f}".format(*ratios), f" (limit {MOST_TIME})")
+    return int(ratios.max() > MOST_TIME or not error < MOST_ERROR)
 
 
 if __name__ == "__main__":
