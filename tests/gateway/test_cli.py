@@ -150,4 +150,5 @@ async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
     assert status["wire"]["sent"] > 0
     assert status["shared_connection"] is True
     state = everybody.heard[UP.up(MemberKind.GATEWAY, "g-north", Verb.STATE)][-1]
-    assert codec.decode(Presence, state, limit=65536).state is MemberState.DISCONNECTED
+    # Its round is still open, so the coordinator must wait for its return.
+    assert codec.decode(Presence, state, limit=65536).state is MemberState.LOST
