@@ -142,7 +142,7 @@ class Trimmed:
 
     @classmethod
     def read(cls, path: Path) -> Trimmed:
-        """Return what the log at ``path`` lacks; nothing if it does not exist."""
+        """Parse the first line of the log at ``path``. A missing log counts as untrimmed."""
         with suppress(FileNotFoundError), path.open("rb") as file:
             return cls.decode(file.readline(MAX_LINE))
         return cls()
@@ -153,7 +153,7 @@ class Trimmed:
         return f"{_json(table)}\n".encode() if self.entries else b""
 
     def offset(self, size: int) -> int:
-        """Return the position in the file at which the first ``size`` bytes of all entries end."""
+        """Convert a `Head.size`, which includes deleted entries, to a file offset."""
         return max(0, size - self.size) + len(self.line())
 
 
@@ -225,14 +225,14 @@ class AuditLog:
             last = _hash(last, line)
             text += line + _END.format(last).encode()
         with self._path.open("ab") as file:
-            self._hand_over()
+            self._set_owner()
             file.truncate(Trimmed.read(self._path).offset(head.size))
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
         return self._sign(Head(number, head.size + len(text), last, now))
 
-    def _hand_over(self) -> None:
+    def _set_owner(self) -> None:
         # A command that root runs must not lock out the service, which runs as its own user.
         if os.geteuid() == 0:
             directory = self._path.parent.stat()
@@ -252,7 +252,7 @@ class AuditLog:
                 path.unlink()
         rest = self._path.read_bytes()[Trimmed.read(self._path).offset(trimmed.size) :]
         write_atomic(self._path, trimmed.line(), rest)
-        self._hand_over()
+        self._set_owner()
 
     def _verify_anchor(self, anchor: bytes) -> None:
         try:

@@ -121,10 +121,12 @@ class FeatureStore:
             connection.executemany("DELETE FROM features WHERE rowid = ?", gone)
 
     def delete(self) -> None:
-        """Delete the file."""
+        """Delete the file, or log why the features remain on disk."""
         for suffix in ("", "-journal"):
-            with suppress(OSError):
-                self._file.with_name(self._file.name + suffix).unlink()
+            try:
+                self._file.with_name(self._file.name + suffix).unlink(missing_ok=True)
+            except OSError as error:
+                _log.warning("cannot delete the cache %s: %s. Delete it manually", error.filename, error.strerror)
 
     def _examples(self) -> bytes:
         """Return the fingerprints of the source's examples; none if it cannot be read."""
