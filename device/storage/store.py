@@ -48,7 +48,7 @@ from fleetfed.shared.errors import (
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.step import VersionPath, step_bound
 from fleetfed.shared.model.tensors import map_file
-from fleetfed.shared.patch.delta import apply_patch
+from fleetfed.shared.patch.delta import apply_patch, is_file_patch, target_of
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
@@ -303,10 +303,10 @@ class DeviceStore:
         """
         if base is None:
             data: bytes | bytearray = self.downloads.unpack(manifest.full)
-            start, card = manifest.full_sha256, manifest.card.digest
-            _check_sha256(data, start, f"the full file of version {manifest.full_version}")
+            sha256, card = hashlib.sha256(data).digest(), manifest.card.digest
+            _check_sha256(sha256, manifest.full_sha256, f"the full file of version {manifest.full_version}")
         elif patches:
-            data, start, card = self.model_path(base).read_bytes(), base.sha256, base.card
+            data, sha256, card = self.model_path(base).read_bytes(), base.sha256, base.card
         else:
             return self._commit_model(manifest)
         held = self._compared_with(card, policy)
@@ -314,15 +314,21 @@ class DeviceStore:
             step_bound(policy),
             held=held.version if held else None,
             files=frozenset(model.sha256 for model in self.models),
-            start=start,
+            start=sha256,
             statistics=self._card(card).statistics,
         )
-        for patch in patches:
-            table = self._card(card).table
-            after = apply_patch(data, table, self.downloads.unpack(patch.blob))
-            versions = {"base": patch.base_version, "target": patch.target_version}
-            walk.step(data, after, table, **versions, sha256=patch.target_sha256)
-            data = after
+        # With a frozen base, hashing the file takes longer than training. So a round's file is hashed only once here.
+        has_known_graph = base is not None and card == manifest.card.digest
+        for ref in patches:
+            table, patch = self._card(card).table, self.downloads.unpack(ref.blob)
+            after = apply_patch(data, table, patch, base_sha256=sha256)
+            sha256 = target_of(patch)
+            _check_sha256(sha256, ref.target_sha256, f"model version {ref.target_version}")
+            walk.step(data, after, table, base=ref.base_version, target=ref.target_version, sha256=sha256)
+            data, has_known_graph = after, has_known_graph and not is_file_patch(patch)
+        _check_sha256(sha256, manifest.sha256, f"model version {manifest.version}")
+        if not has_known_graph:
+            self._check_file(manifest.card.digest, data)
         return self._install(data, manifest, walk)
 
     def _compared_with(self, card: bytes, policy: Policy) -> HeldModel | None:
@@ -339,9 +345,7 @@ class DeviceStore:
         return None
 
     def _install(self, data: bytes | bytearray, manifest: Manifest, walk: VersionPath) -> HeldModel:
-        _check_sha256(data, manifest.sha256, f"model version {manifest.version}")
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
-        self._check_file(model, data)
         if walk.needs_whole(manifest.version, manifest.sha256):
             held = self._record.models[0]
             # The old file is mapped, since the new file and its base are in memory already.
@@ -351,9 +355,9 @@ class DeviceStore:
         self._replace(self.model_path(model), data)
         return self._commit_model(manifest)
 
-    def _check_file(self, model: HeldModel, data: bytes | bytearray) -> None:
+    def _check_file(self, card: bytes, data: bytes | bytearray) -> None:
         try:
-            self.card(model).check_file(data)
+            self._card(card).check_file(data)
         except ConfigError as error:
             raise RemoteProtocolError(RejectReason.WRONG_MODEL, str(error)) from error
 
@@ -373,9 +377,9 @@ class DeviceStore:
             RemoteProtocolError: the file is corrupt, or does not match its card.
         """
         data = self.downloads.unpack(release.file)
-        _check_sha256(data, release.sha256, f"released version {release.version}")
+        _check_sha256(hashlib.sha256(data).digest(), release.sha256, f"released version {release.version}")
         model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
-        self._check_file(model, data)
+        self._check_file(model.card, data)
         self._disk.write(self.model_path(model), data)
 
     # --- Answers ------------------------------------------------------------------------------------------------------
@@ -534,8 +538,7 @@ class DeviceStore:
         self._outbox.compact(self._all_answers())
 
 
-def _check_sha256(data: bytes | bytearray, expected: bytes, what: str) -> None:
-    found = hashlib.sha256(data).digest()
+def _check_sha256(found: bytes, expected: bytes, what: str) -> None:
     if found != expected:
         detail = f"{what}: SHA-256 mismatch (expected {expected.hex()[:12]}, got {found.hex()[:12]})"
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, detail)

@@ -145,7 +145,7 @@ class VersionPath:
             before, after: the files.
             table: the weight table of both files.
             base, target: their versions, according to the manifest.
-            sha256: hash of ``after``.
+            sha256: the verified hash of ``after``. A step to a known file is exempt from the limit.
 
         Raises:
             RemoteProtocolError: as `step_rms` and `StepBound.check`.

@@ -210,7 +210,11 @@ def make_patch(
 
 
 def apply_patch(
-    base: bytes | bytearray | memoryview, table: WeightTable, patch: bytes | bytearray | memoryview
+    base: bytes | bytearray | memoryview,
+    table: WeightTable,
+    patch: bytes | bytearray | memoryview,
+    *,
+    base_sha256: bytes = b"",
 ) -> bytearray:
     """Return the new model file.
 
@@ -221,20 +225,22 @@ def apply_patch(
         base: the model file that the device holds; not changed. May be a memory map's view.
         table: where the weights sit in it.
         patch: what `make_patch` or `file_patch.make_file_patch` made.
+        base_sha256: the hash of ``base``, if it is known. A corrupt base then fails the check of the result.
 
     Raises:
         RemoteProtocolError: UNKNOWN_VERSION; WRONG_MODEL (the patch starts from another file); MALFORMED or WRONG_SHAPE
             (the table does not fit the file, or the patch); DECOMPRESSION, TRUNCATED, TOO_LARGE, MALFORMED or
             OUT_OF_RANGE (the content); BODY_MISMATCH (the result is not the promised file).
     """
-    if patch[:4] == file_patch.MAGIC:
+    if is_file_patch(patch):
         return file_patch.apply_file_patch(base, patch)
     if len(patch) < _HEADER.size:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
     magic, tensors, prefix, target_sha256 = _HEADER.unpack_from(patch)
     if magic != _MAGIC:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
-    if not (base_sha256 := hashlib.sha256(base).digest()).startswith(prefix):
+    base_sha256 = base_sha256 or hashlib.sha256(base).digest()
+    if not base_sha256.startswith(prefix):
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     table.validate(len(base))
     if tensors != len(table.tensors):
@@ -244,6 +250,16 @@ def apply_patch(
     if hashlib.sha256(new).digest() != target_sha256:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new
+
+
+def is_file_patch(patch: bytes | bytearray | memoryview) -> bool:
+    """Return whether a patch is a `file_patch`, which can change more than the weights."""
+    return patch[:4] == file_patch.MAGIC
+
+
+def target_of(patch: bytes | bytearray | memoryview) -> bytes:
+    """Return the SHA-256 of the file that `apply_patch` has returned for this patch, without hashing it again."""
+    return file_patch.target_of(patch) if is_file_patch(patch) else bytes(_HEADER.unpack_from(patch)[-1])
 
 
 def _finest_level(layer: int, layers: Sequence[int]) -> float:

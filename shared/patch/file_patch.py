@@ -82,3 +82,8 @@ def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytear
     if hashlib.sha256(new).digest() != target:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new
+
+
+def target_of(patch: bytes | bytearray | memoryview) -> bytes:
+    """Return the SHA-256 of the file that `apply_file_patch` has returned for this patch."""
+    return bytes(_HEADER.unpack_from(patch)[-1])

@@ -21,6 +21,7 @@ from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.patch.delta import make_patch
+from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import blobs
 from fleetfed.shared.wire.blobs import Publishable
@@ -172,6 +173,34 @@ def test_patch_for_another_base_model_is_rejected(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.parametrize("offset", [8, MODEL.card.tensors[0].offset + 2], ids=["graph", "weight"])
+def test_patch_of_a_corrupt_base_file_is_not_installed(tmp_path: Path, offset: int) -> None:
+    store = DeviceStore(tmp_path)
+    one = with_version_one(store)
+    corrupt = bytearray(MODEL.data)
+    corrupt[offset] ^= 1
+    store.model_path(one).write_bytes(corrupt)
+    file, reference, blob = version_two()
+    fetched(store, blob)
+    with pytest.raises(RemoteProtocolError) as caught:
+        store.install(manifest(2, file, reference), base=one, patches=(reference,), policy=Policy())
+    assert caught.value.reason is RejectReason.BODY_MISMATCH
+    assert store.models == (one,)
+    store.close()
+
+
+def test_file_patch_that_changes_the_graph_is_rejected_without_a_step_limit(tmp_path: Path) -> None:
+    store = DeviceStore(tmp_path)
+    one = with_version_one(store)
+    file = b"other" + MODEL.data[5:]
+    blob = fetched(store, publishable(make_file_patch(MODEL.data, file)))
+    reference = dataclasses.replace(version_two()[1], blob=blob, target_sha256=hashlib.sha256(file).digest())
+    with pytest.raises(RemoteProtocolError) as caught:
+        store.install(manifest(2, file, reference), base=one, patches=(reference,), policy=Policy(largest_step=0))
+    assert caught.value.reason is RejectReason.WRONG_MODEL
+    store.close()
+
+
 def test_file_that_does_not_match_the_model_card_is_rejected(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     store.install_card(fetched(store, CARD), Policy())
@@ -260,6 +289,22 @@ def test_policy_listed_model_bypasses_the_step_limit_but_its_successor_does_not(
         lambda: store.install(manifest(3, after, patch, second), base=one, patches=(patch, second), policy=policy),
     )
     assert store.install(manifest(2, file, patch), base=one, patches=(patch,), policy=policy).version == 2
+    store.close()
+
+
+def test_large_step_that_claims_to_end_at_a_known_file_is_rejected(tmp_path: Path) -> None:
+    """A step to a known file is exempt from the limit, so a stolen key could hide trap weights in a chain."""
+    store = DeviceStore(tmp_path)
+    one = with_version_one(store)
+    two, first, first_blob = step_of(MODEL.data, 1, 5.0)
+    three, second, second_blob = step_of(two, 2, 0.001)
+    for each in (first_blob, second_blob):
+        fetched(store, each)
+    chain = dataclasses.replace(first, target_sha256=one.sha256), dataclasses.replace(second, base_sha256=one.sha256)
+    with pytest.raises(RemoteProtocolError) as caught:
+        store.install(manifest(3, three, *chain), base=one, patches=chain, policy=Policy(largest_step=0.4))
+    assert caught.value.reason is RejectReason.BODY_MISMATCH
+    assert store.models == (one,)
     store.close()
 
 
