@@ -35,7 +35,7 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     TlsAuthority,
     read_request,
 )
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog
+from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog, Trimmed
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates, enrollment
@@ -123,7 +123,7 @@ class Enroller:
         if not register.stat().st_size:
             # SQLite takes an empty file for a new database.
             raise register_error(ValueError("it is empty"), register)
-        self._logged_serial = _last_logged_serial(settings.state / LOG)
+        self._logged_serial = _last_logged_serial(settings.state / LOG, self.identity.certificate.serial * SERIALS)
         self._store = EnrollmentStore(register)
 
     def close(self) -> None:
@@ -570,11 +570,14 @@ class Enroller:
         self._audit.append(AuditEntry(who=who, what=what, about=about), now=now)
 
 
-def _last_logged_serial(log: Path) -> int:
-    """Return the last serial number in the audit log, 0 for none: a restored registry does not know the latest ones."""
+def _last_logged_serial(log: Path, base: int) -> int:
+    """Return the last serial number in the audit log, because a restored registry does not know the latest ones.
+
+    If `keep_audit` has deleted all enrollments, each deleted entry counts as one serial number above ``base``.
+    """
     text = log.read_bytes() if log.exists() else b""
     found = re.match(rb"\d+", text.rpartition(b'"serial":')[2])
-    return int(found[0]) if found else 0
+    return int(found[0]) if found else base + Trimmed.decode(text).entries
 
 
 def _list_in(message: bytes) -> Revocations:

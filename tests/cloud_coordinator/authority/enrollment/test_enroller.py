@@ -23,6 +23,7 @@ from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
+from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.trust import certificates
@@ -489,3 +490,18 @@ def test_one_token_admits_twenty_indistinguishable_boards_but_no_known_board_twi
         enrollment.enroller.answer(enrollment.request(f"d{number}", token, hardware="image:same"), now=NOW)
     assert [device.spent_rounds for device, _ in enrollment.enroller.devices()] == [0] * 21
     assert enrollment.rejection(enrollment.request("late", token)) is RejectReason.SPENT_TOKEN
+
+
+def test_restored_registry_repeats_no_serial_after_the_audit_log_was_trimmed(enrollment: EnrollmentHarness) -> None:
+    enrollment.settings = dataclasses.replace(enrollment.settings, keep_audit=3)
+    registry = enrollment.settings.state / "enroll.sqlite"
+    enrollment.reopen()
+    backup = registry.read_bytes()
+    forgotten = enrollment.enroll("first").certificate.serial
+    while any("serial" in entry.about for entry in read_log(enrollment.settings.state / LOG).entries):
+        enrollment.new_token()
+    enrollment.enroller.close()
+    registry.write_bytes(backup)
+    enrollment.enroller = Enroller(enrollment.settings)
+    assert not enrollment.enroller.devices()
+    assert enrollment.enroll("second").certificate.serial > forgotten
