@@ -126,7 +126,14 @@ def audit(
     tampered = any(report.problem for report in reports.values())
     if as_json:
         checked = [
-            {"log": path, "entries": report.count, "key": report.key, "problem": report.problem, "gaps": report.gaps}
+            {
+                "log": path,
+                "entries": report.count,
+                "trimmed": report.trimmed,
+                "key": report.key,
+                "problem": report.problem,
+                "gaps": report.gaps,
+            }
             for path, report in reports.items()
         ]
         output.print_json({"entries": entries, "logs": checked})
