@@ -21,6 +21,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local import display
 from fleetfed.sdk.local.layout import FleetDirectory
+from fleetfed.shared import config
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 pytest.importorskip("sklearn", reason="the digits come with scikit-learn")
@@ -86,6 +87,8 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     assert 1000 * float(cells[3]) <= sent - report["wire_bytes_up"] + 50, "the first run's traffic is not shown again"
     assert "bath was killed externally; restarting it" in screen.said.getvalue()
     assert json.loads((attic / "state" / "status.json").read_text())["release"]["version"] == 3
+    configured = config.read(directory / "fleet/coordinator/coordinator.toml")["rounds"]
+    assert configured["selection"]["cohort_cap"] == 3, "`round start` selects the added device too"
 
     (attic / "data.npz").unlink()
     assert run(["quickstart", "--rounds", "1"]) == INTERRUPTED
