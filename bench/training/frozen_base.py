@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import hashlib
 import sys
 import tempfile
 import time
@@ -36,7 +37,9 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Eligibility, Training
 
-SHAPE, EXAMPLES, EPOCHS, ROUNDS, RATE = (96, 96, 3), 160, 3, 4, 0.001
+SHAPE, EXAMPLES, EPOCHS, RATE = (96, 96, 3), 160, 3, 0.001
+ROUNDS = 10
+"""A device checks a release about every fifth round, so fewer rounds would give an unstable mean."""
 MOST_TIME, MOST_ERROR = 0.1, 1e-3
 
 
@@ -136,8 +139,12 @@ def main() -> int:
             rows.append((simulated_seconds(file), *asyncio.run(device_seconds(file))))
             times = "{:15.2f} {:11.2f} {:19.2f}".format(*rows[-1])
             print(f"{file.stem:7} {file.stat().st_size / 1000:9.0f} {times}  {error:.0e} (limit {MOST_ERROR:.0e})")
+        data, began = cached.read_bytes(), time.process_time()
+        hashlib.sha256(data)
+        hashing = time.process_time() - began
     ratios = np.divide(rows[1], rows[0])
     print("ratio {:27.3f} {:11.3f} {:19.3f}".format(*ratios), f" (limit {MOST_TIME})")
+    print(f"One SHA-256 of the model file takes {hashing:.3f} s.")
     return int(ratios.max() > MOST_TIME or not error < MOST_ERROR)
 
 
