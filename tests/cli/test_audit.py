@@ -203,3 +203,11 @@ def test_operator_accepts_only_logs_signed_by_a_coordinator(settings: Path, sign
     reader = Identity.load(Path("keys/identities/operator"))
     (report,) = read_logs(Path("copy") / LOG, reader, since=0, wanted=lambda _: True).values()
     assert (not report.problem, bool(report.entries)) == (believed, believed)
+
+
+def test_json_of_a_trimmed_log_counts_the_deleted_entries(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    AuditLog(settings.parent / "state", Identity.load(Path("keys/identities/coordinator")).key, keep=1).append(now=NOW)
+    assert run(["audit", "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    (log,) = report["logs"]
+    assert log["trimmed"] == log["entries"] - len(report["entries"]) == 3

@@ -89,6 +89,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     assert json.loads((attic / "state" / "status.json").read_text())["release"]["version"] == 3
     configured = config.read(directory / "fleet/coordinator/coordinator.toml")["rounds"]
     assert configured["selection"]["cohort_cap"] == 3, "`round start` selects the added device too"
+    assert "coordinator.toml is now 3" in screen.said.getvalue()
 
     (attic / "data.npz").unlink()
     assert run(["quickstart", "--rounds", "1"]) == INTERRUPTED
