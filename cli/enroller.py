@@ -15,6 +15,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.logs import FORMATS
+from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.expiry import METADATA_DAYS
 from fleetfed.shared.wire.enrollment import MAX_REQUEST
 
@@ -71,13 +72,16 @@ def sign(request: Path, out: Path, directory: Path, as_json: bool) -> None:
             answer = enroller.answer(data, now=unix_ms())
         except RemoteProtocolError as error:
             raise click.ClickException(f"rejected: {error}") from error
-        body = ANSWER.open(answer, key=enroller.identity.key.public).body
+        body = ANSWER.open(answer).body
+        device = certificates.verify(body.certificate, enroller.identity.key.public)
     write_atomic(out, answer)
     if as_json:
-        output.print_json({"id": body.id, "owner": body.owner, "site": body.site, "spent": body.spent, "out": out})
+        output.print_json(
+            {"id": device.id, "owner": device.owner, "site": device.site, "spent": body.spent, "out": out}
+        )
         return
     print(
-        f"Wrote {out} for {body.id} (owner {body.owner}, site {body.site}). On the device, join again with "
+        f"Wrote {out} for {device.id} (owner {device.owner}, site {device.site}). On the device, join again with "
         f"--response {out.name}"
     )
 

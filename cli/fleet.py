@@ -274,8 +274,8 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, timeout: float, as_json: bool) -> int:
     """Delete DEVICE's record, and name the last model version without its updates.
 
-    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory or a
-    hub. No round may be open.
+    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory. No
+    round may be open.
     """
     from fleetfed.cli.members import revoke_members
 
@@ -287,7 +287,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
             with suppress(ConfigError):
                 keyring = _issuer(device, directory, config)
                 revoke = click.confirm(f"Revoke {device} now? This cannot be undone.")
-    revocation = revoke_members(keyring, [device], config) if revoke else None
+    revocation = revoke_members(keyring, [device], config) if keyring and revoke else None
     code = revocation.exit_code if revocation else 0
     unquarantine = f"fleetfed fleet unquarantine {device} --config {config}"
     if as_json:
@@ -307,16 +307,19 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
     return code
 
 
-def _issuer(device: str, directory: Path, config: Path) -> Keyring | None:
-    """Return the key directory that can revoke a device, or None for the hub. Raise `ConfigError` if neither can."""
+def _issuer(device: str, directory: Path, config: Path) -> Keyring:
+    """Return the key directory that can revoke a device. Raise `ConfigError` if there is none."""
     from fleetfed.cli.members import find_keyring
 
     keyring = find_keyring(directory, config)
-    if keyring and any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members):
-        return keyring
-    if not operator_config(config).hub:
+    if keyring is None:
+        raise ConfigError(
+            f"revoking needs the key directory, but {directory} does not exist. Check --dir, or omit --revoke."
+        )
+    is_issued = any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members)
+    if not is_issued and not operator_config(config).hub:
         raise ConfigError(f"{directory} has no valid identity of a device {device}. Check --dir, or omit --revoke.")
-    return None
+    return keyring
 
 
 def _show_withdrawals(result: Withdrawals, own_task: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,7 @@ import click
 from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
-from fleetfed.cli.members import revoke_members
+from fleetfed.cli.members import require_keyring, revoke_members
 from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
 from fleetfed.cli.server_options import (
     BROKER_PORT,
@@ -27,6 +28,7 @@ from fleetfed.cli.server_options import (
 )
 from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.enrollment.endorsement import EndorsedTpm
+from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -35,6 +37,7 @@ from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.node.hub_client import hub_address, hub_url
+from fleetfed.shared.trust.admission import label_of
 from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, InviteDevices, ListEnrollments
@@ -71,8 +74,8 @@ _replace_option = click.option("--replace", is_flag=True, help="Revoke the curre
 def invite() -> None:
     """Invite a device, a site's gateway or an operator.
 
-    Devices get a line from the hub, and generate their own keys. Others get a file from the key directory, so the hub
-    alone can never create them. `fleetfed revoke` ends either.
+    Every invitation needs the key directory, so neither the hub nor an operator without it can create a member.
+    Devices get a line, and generate their own keys. Others get a file. `fleetfed revoke` ends either.
     """
 
 
@@ -102,6 +105,7 @@ def invite() -> None:
 @click.option("--tpm", type=FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.")
 @click.option("--tpm-ca", type=FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
 @config_option
+@key_directory_option
 @output.json_option
 def device(
     site: str,
@@ -114,42 +118,38 @@ def device(
     tpm: Path | None,
     tpm_ca: Path | None,
     config: Path,
+    directory: Path,
     as_json: bool,
 ) -> None:
     """Print the command that makes a machine a device. It is shown only once."""
     if (tpm is None) != (tpm_ca is None) or (tpm and count > 1):
         raise click.UsageError("--tpm and --tpm-ca need each other, and cannot be combined with --count")
-    endorsed, hub = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None, Hub(config)
-    own = hub.identity
-    reply = hub.ask(
-        InviteDevices(
-            site=site,
-            owner=owner,
-            device=name,
-            uses=count,
-            lifetime=expires,
-            spent=spent,
-            root=own.root,
-            bundle=own.bundle,
-        )
-    )
-    (row,) = reply.invitations
+    if name and count > 1:
+        raise click.UsageError("--id names one device, so it cannot be combined with --count")
+    endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None
+    hub, now = Hub(config), unix_ms()
+    keyring, own = require_keyring(directory, hub, "inviting a device"), hub.identity
+    secret, grant = admissions.invite(keyring, site=site, owner=owner, device=name, now=now)
+    token = endorsed.bind(secret) if endorsed else base64.urlsafe_b64encode(secret).decode().rstrip("=")
+    wanted = InviteDevices(grant=grant, uses=count, lifetime=expires, spent=spent, root=own.root, bundle=own.bundle)
+    hub.ask(wanted, keyring.signing_key)
     text = Invitation(
         fleet=own.certificate.fleet,
         ca=pin(hub.ca),
-        expires=row.expires,
+        expires=now + expires,
         hub=hub_url(host, hub_address(hub.url)[1]) if host else hub.url,
-        token=endorsed.bind(reply.token) if endorsed else reply.token,
+        token=token,
         root=pin(own.authority_key, own.root),
     ).to_text()
+    label = label_of(grant.number)
     if as_json:
-        output.print_json({"invitation": text, "label": row.label, "site": row.site, "expires": row.expires})
+        output.print_json({"invitation": text, "label": label, "site": grant.site, "expires": now + expires})
         return
     devices = "the device" if count == 1 else f"up to {count} devices"
     click.echo(f"Run this on {devices}, with --data PATH for the training data:", err=True)
     print(f"sudo fleetfed join {text}", flush=True)
     click.echo(
-        f"It is for the site {row.site}, until {output.when(row.expires)}. To cancel it: fleetfed revoke {row.label}",
+        f"It is for the site {grant.site}, until {output.when(now + expires)}. To cancel it: fleetfed revoke {label}",
         err=True,
     )
 

@@ -13,17 +13,20 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
 from fleetfed.cli.options import key_directory_option, operator_of_fleet, operator_option
+from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import MissingSignatures
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.sdk.client.hub import Hub
-from fleetfed.sdk.client.trust_exchange import deliver_list, fetch_list
+from fleetfed.sdk.client.trust_exchange import deliver_changes, deliver_list, fetch_list
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError
+from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice
+from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.envelope import decode_message
-from fleetfed.shared.wire.hub import ListEnrollments, MoveDevices, RevokeEnrollments
-from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.system import console
+from fleetfed.shared.trust.admission import label_of, number_of
+from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.wire.hub import ListEnrollments, LockOut, Unlock
 
 
 @click.command(epilog=output.example("fleetfed members --site north"))
@@ -41,34 +44,48 @@ def members(site: str | None, owner: str | None, operator: Path | None, director
     keyring = find_keyring(directory, operator)
     rows: list[dict[str, Any]] = [asdict(each) for each in keyring.members] if keyring else []
     if hub := Hub.find(operator_of_fleet(operator, keyring.fleet) if keyring else operator):
-        rows += [asdict(each) | {"role": "device"} for each in hub.ask(ListEnrollments()).devices]
+        for each in hub.ask(ListEnrollments()).devices:
+            rows.append(asdict(each) | {"role": "device", "invitation": label_of(each.serial // SERIALS)})
     rows = [row for row in rows if site in (None, row["site"]) and owner in (None, row["owner"])]
     if as_json:
         output.print_json({"members": rows})
         return
     output.table(
-        ("id", "role", "site", "owner", "valid until", "revoked"),
+        ("id", "role", "site", "owner", "invitation", "valid until", "state"),
         (
-            (r["id"], r["role"], r["site"], r["owner"], output.when(r["not_after"]), output.when(r["revoked"]))
+            (r["id"], r["role"], r["site"], r["owner"], r.get("invitation", ""), output.when(r["not_after"]), _state(r))
             for r in rows
         ),
         empty="no members",
-        spare=("valid until", "owner"),
+        spare=("valid until", "owner", "invitation"),
     )
+
+
+def _state(row: dict[str, Any]) -> str:
+    if row["revoked"]:
+        return "revoked"
+    return "locked out" if row.get("locked_out") else "member"
 
 
 @click.command(epilog=output.example("fleetfed move d-07 --site south"))
 @click.argument("names", nargs=-1, required=True, metavar="ID...")
 @click.option("--site", required=True, help="The new site.")
 @config_option
+@key_directory_option
 @output.json_option
-def move(names: tuple[str, ...], site: str, config: Path, as_json: bool) -> int:
-    """Move devices to another site.
+def move(names: tuple[str, ...], site: str, config: Path, directory: Path, as_json: bool) -> int:
+    """Move devices to another site. This needs the key directory.
 
     A device keeps its ID, keys, model and privacy ledger. It moves as soon as it is connected, or within a day if its
     old gateway is gone.
     """
-    problem = _deliver_additions(config, Hub(config).ask(MoveDevices(names=names, site=site)).revocations)
+    hub = Hub(config)
+    keyring = require_keyring(directory, hub, "moving a device")
+    admissions.move(keyring, hub.admitted(keyring, names), site, now=unix_ms(), active=fetch_list(config))
+    # The hub comes first, because a device asks it for a new certificate as soon as the old one is revoked.
+    problem = _update_hub(hub, keyring)
+    if not problem and (signed := keyring.revocations()):
+        problem = deliver_list(config, signed)
     if as_json:
         output.print_json({"moved": names, "site": site, "delivered": not problem, "detail": problem})
     else:
@@ -76,22 +93,43 @@ def move(names: tuple[str, ...], site: str, config: Path, as_json: bool) -> int:
     return exits.FAILED if problem else 0
 
 
-@click.command(epilog=output.example("fleetfed revoke d-07", "fleetfed revoke g-north alice i-5e884898da"))
+@click.command(
+    epilog=output.example(
+        "fleetfed revoke d-07", "fleetfed revoke g-north alice", "fleetfed revoke i-5e884898eb --with-devices"
+    )
+)
 @click.argument("names", nargs=-1, metavar="[ID|SERIAL|INVITATION]...")
+@click.option("--with-devices", is_flag=True, help="Also revoke every device that has used these invitations.")
+@click.option("--undo", is_flag=True, help="End the lockout and the quarantine of devices that are not revoked.")
 @operator_option("the coordinator and the hub are updated immediately")
 @key_directory_option
 @output.json_option
-def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> int:
+def revoke(
+    names: tuple[str, ...], with_devices: bool, undo: bool, operator: Path | None, directory: Path, as_json: bool
+) -> int:
     """Remove members from the fleet, or cancel invitations.
 
-    Rounds reject a revoked member's updates, and brokers refuse its connections. Revoking anything but an enrolled
-    device or its invitation needs the key directory.
+    Rounds reject a revoked member's updates, and brokers refuse its connections. A revocation needs the key directory,
+    and is permanent. Without the key directory, the command quarantines devices and locks them out of the brokers.
 
     The exit code is 1 if the hub or the coordinator was not reached, or if signatures are missing. The command is safe
     to repeat. Without arguments, it sends the current lists again.
     """
-    result = revoke_members(find_keyring(directory, operator), names, operator)
-    output.print_json(result) if as_json else result.show()
+    if undo and (with_devices or not names or operator is None):
+        raise click.UsageError("--undo needs the IDs of devices and an operator.toml, and excludes --with-devices")
+    keyring = None if undo else find_keyring(directory, operator)
+    if keyring is not None:
+        result = revoke_members(keyring, names, operator, with_devices=with_devices)
+    elif with_devices or not names or operator is None:
+        raise _needs_keys("signing a revocation list", directory)
+    elif undo:
+        result = _unlock(names, operator)
+    else:
+        result = _lock_out(names, operator)
+    if as_json:
+        output.print_json(result)
+    else:
+        result.show()
     return result.exit_code
 
 
@@ -100,85 +138,150 @@ def find_keyring(directory: Path, operator: Path | None) -> Keyring | None:
     return None if not directory.exists() and Hub.find(operator) else Keyring.load(directory)
 
 
+def require_keyring(directory: Path, hub: Hub, purpose: str) -> Keyring:
+    """Open the key directory of a hub's fleet.
+
+    Raises:
+        ConfigError: It is missing, or belongs to another fleet.
+    """
+    if not directory.exists():
+        raise _needs_keys(purpose, directory)
+    keyring = Keyring.load(directory)
+    if keyring.authority_key != hub.identity.authority_key:
+        raise ConfigError(f"the keys in {directory} are not those of the fleet at {hub.url}. Check --dir and --config")
+    return keyring
+
+
+def _needs_keys(purpose: str, directory: Path) -> ConfigError:
+    return ConfigError(
+        f"{purpose} needs the key directory, but {directory} does not exist. Specify it with --dir, or ask the person "
+        "who has it"
+    )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revocation:
-    """The result of `revoke_members`, as ``--json`` prints it. ``crl`` is set if no hub updates the brokers."""
+    """The result of `fleetfed revoke`, as ``--json`` prints it.
 
-    revoked: Sequence[str]
+    Attributes:
+        revoked: The members and invitations that are revoked.
+        locked_out, unlocked: The devices whose lockout and quarantine began or ended.
+        crl: The TLS revocation list, if no hub updates the brokers.
+    """
+
+    revoked: Sequence[str] = ()
+    locked_out: Sequence[str] = ()
+    unlocked: Sequence[str] = ()
     delivered: bool
     detail: str
-    crl: Path | None
-    missing: Sequence[MissingSignatures]
+    crl: Path | None = None
+    missing: Sequence[MissingSignatures] = ()
 
     @property
     def exit_code(self) -> int:
-        """0 only if the fleet has the lists, and no change of the trust metadata waits for signatures."""
+        """0 only if the fleet has the change, and no change of the trust metadata waits for signatures."""
         return 0 if self.delivered and not self.missing else exits.FAILED
 
     def show(self) -> None:
         """Print the result and the next steps."""
-        for name in self.revoked:
-            print(f"Revoked {name}.")
+        for verb, names in (("Revoked", self.revoked), ("Locked out", self.locked_out), ("Unlocked", self.unlocked)):
+            console.print_lines(*(f"{verb} {name}." for name in names))
         print_missing(self.missing)
-        print(self.detail)
+        console.print_lines(self.detail)
         if self.crl is not None:
             print(f"To revoke the TLS certificates too, copy {self.crl} to each broker and reload it (SIGHUP).")
 
 
-def revoke_members(keyring: Keyring | None, names: Sequence[str], operator: Path | None) -> Revocation:
-    """Revoke each name where it was issued, and update the hub and the coordinator of the configuration ``operator``.
+def revoke_members(
+    keyring: Keyring, names: Sequence[str], operator: Path | None, *, with_devices: bool = False
+) -> Revocation:
+    """Sign a new revocation list, and send it to the hub and the coordinator of the configuration ``operator``.
+
+    Args:
+        keyring: The key directory.
+        names: IDs, serial numbers, and labels of invitations.
+        operator: ``operator.toml``; None to send nothing.
+        with_devices: Whether an invitation's devices are revoked with it. Otherwise the hub only cancels it.
 
     Raises:
         ConfigError: A name is unknown.
         NoAnswerError: The hub did not answer, and is needed for a name. Nothing has changed.
-        RejectedError: The coordinator rejected a list.
+        RejectedError: The coordinator rejected the list.
     """
-    operator = operator_of_fleet(operator, keyring.fleet) if keyring else operator
-    hub, known = Hub.find(operator), {each.id for each in keyring.members} if keyring else set()
-    issued = [name for name in names if keyring and (hub is None or name in known or name.isdecimal())]
-    enrolled = tuple(name for name in names if name not in issued)
-    problems, missing = [], []
-    if hub and hub.identity.certificate.id in issued:
+    operator = operator_of_fleet(operator, keyring.fleet)
+    hub = Hub.find(operator)
+    if hub and hub.identity.certificate.id in names:
         raise ConfigError("an operator cannot revoke itself. Run this command with another operator's --config")
-    if hub and enrolled:
-        # This comes first, so that an unknown name changes nothing.
-        signed = hub.ask(RevokeEnrollments(names=enrolled)).revocations
-        if not issued:
-            problems.append(_deliver_additions(operator, signed))
-    if issued or not names:
-        if keyring:
-            keyring.revoke(issued, now=unix_ms(), active=fetch_list(operator) if operator else None)
-            missing = update_trust(keyring, (), now=unix_ms())
-            if own := keyring.revocations():
-                problems.append(deliver_list(operator, own))
-            elif hub is None:
-                raise ConfigError("no revocation list exists yet. Specify the ID that you want to revoke.")
-        if hub:
-            problems.append(_update_hub(hub, keyring, operator if enrolled or not names else None))
+    known = {each.id for each in keyring.members}
+    entries, enrolled, canceled = [], [], []
+    for name in names:
+        number = None if name in known else number_of(name)
+        if number and with_devices:
+            entries.append(str(number * SERIALS))
+        elif hub is None or name in known or name.isdecimal():
+            entries.append(name)
+        elif number:
+            canceled.append(name)
+        else:
+            enrolled.append(name)
+    if hub:
+        # The hub's devices come first, so that an unknown name changes nothing.
+        entries += map(str, admissions.serials_of(keyring, hub.admitted(keyring, enrolled)))
+        if canceled:
+            hub.ask(LockOut(names=tuple(canceled)))
+    if canceled and not entries:
+        detail = "Devices that have joined stay members. To revoke them too, add --with-devices."
+        return Revocation(revoked=names, delivered=True, detail=detail)
+
+    keyring.revoke(entries, now=unix_ms(), active=fetch_list(operator) if operator else None)
+    missing, problems = update_trust(keyring, (), now=unix_ms()), []
+    if signed := keyring.revocations():
+        problems.append(deliver_list(operator, signed))
+    elif hub is None:
+        raise ConfigError("no revocation list exists yet. Specify the ID that you want to revoke.")
+    if hub:
+        problems.append(_update_hub(hub, keyring))
     return Revocation(
         revoked=names,
         delivered=not any(problems),
-        detail=" ".join(dict.fromkeys(filter(None, problems))) or "The fleet's revocation lists are up to date.",
-        crl=keyring.crl_file() if keyring and hub is None else None,
+        detail=" ".join(filter(None, problems)) or "The fleet's revocation lists are up to date.",
+        crl=keyring.crl_file() if hub is None else None,
         missing=missing,
     )
 
 
-def _update_hub(hub: Hub, keyring: Keyring | None, operator: Path | None) -> str:
-    """Give the hub the authority's list. With ``operator``, deliver the hub's own. Return what went wrong."""
+def _update_hub(hub: Hub, keyring: Keyring) -> str:
+    """Give the hub the authority's files. Return what went wrong."""
     try:
-        if keyring:
-            hub.update(keyring)
-        return _deliver_additions(operator, hub.ask(RevokeEnrollments()).revocations) if operator else ""
+        hub.update(keyring)
     except (NoAnswerError, CommandFailedError, ConfigError) as error:
         return f"The brokers were not updated: {error}. To try again, run: fleetfed revoke"
+    return ""
 
 
-def _deliver_additions(operator: Path | None, signed: bytes) -> str:
-    """Deliver the hub's list if it has an entry that the fleet lacks; return what went wrong."""
-    if not signed:
-        return ""
-    active = fetch_list(operator) if operator else None
-    if active is not None and set(active.serials).issuperset(decode_message(Revocations, signed)[0].serials):
-        return ""
-    return deliver_list(operator, signed)
+def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
+    """Shut devices out as far as an operator can without the key directory, and cancel invitations."""
+    devices = [each.id for each in Hub(operator).ask(LockOut(names=tuple(names))).admitted]
+    canceled = [name for name in names if number_of(name)]
+    if not devices:
+        return Revocation(revoked=canceled, delivered=True, detail="Devices that have joined stay members.")
+    reason = "locked out, until the authority revokes it"
+    problem = _send(operator, [QuarantineDevice(id=name, reason=reason) for name in devices])
+    detail = problem or "The brokers refuse the devices, and they are quarantined."
+    detail += f" They are not revoked yet. With the key directory, run: fleetfed revoke {' '.join(names)}"
+    return Revocation(revoked=canceled, locked_out=devices, delivered=not problem, detail=detail)
+
+
+def _unlock(names: Sequence[str], operator: Path) -> Revocation:
+    devices = [each.id for each in Hub(operator).ask(Unlock(names=tuple(names))).admitted]
+    problem = _send(operator, [UnquarantineDevice(id=name) for name in devices])
+    return Revocation(unlocked=devices, delivered=not problem, detail=problem or "The devices can take part again.")
+
+
+def _send(operator: Path, changes: Sequence[QuarantineDevice | UnquarantineDevice]) -> str:
+    """Change the quarantine at the coordinator. Return what went wrong."""
+    try:
+        deliver_changes(operator, changes)
+    except (NoAnswerError, RejectedError) as error:
+        return f"The quarantine was not changed: {str(error).rstrip('.')}. Repeat the command."
+    return ""

@@ -7,6 +7,7 @@ that write is on disk.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -277,7 +278,7 @@ class RevealMade(OfRound):
 class RevocationsChanged:
     """A newer revocation list took effect."""
 
-    serials: frozenset[int]
+    serials: Container[int]
     version: int = 1
 
 

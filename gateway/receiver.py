@@ -488,8 +488,8 @@ class GatewayReceiver:
                 self._verifier.check_manifest(manifest)
                 self._relay.offer(manifest, payload)
             case BroadcastTopic(what=Broadcast.REVOKED) if payload:
-                revocations, _, by = self._open(payload, Revocations, MessageKind.REVOCATIONS)
-                if self._verifier.revoke(revocations, by=by):
+                revocations, _, _ = self._open(payload, Revocations, MessageKind.REVOCATIONS)
+                if self._verifier.revoke(revocations):
                     self._on_revocations(payload)
                     self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.TRUST) if payload:

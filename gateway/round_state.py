@@ -16,7 +16,7 @@ after a crash they are read from the journal (`SavedRound`), never made again.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, assert_never
 
@@ -127,7 +127,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._reconnect_time = 0
         self._retry_at: int | None = None
         self._wait = RETRY
-        self._revoked: frozenset[int] = frozenset()
+        self._revoked: Container[int] = frozenset()
         self._bytes = sum(update.size for update in record.accepted.values())
         self._device_of = {update.message_id: device for device, update in record.accepted.items()}
         attendance = attendance or {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}

@@ -503,8 +503,7 @@ class Gateway(Service):
         self._below.retain(self.site.broadcast(Broadcast.REVOKED_SHORT), short_list(raw))
 
     def _active_revocations(self) -> ev.RevocationsChanged:
-        listed = self._verifier.revocations
-        return ev.RevocationsChanged(serials=frozenset(listed.serials), version=listed.version)
+        return ev.RevocationsChanged(serials=self._verifier.revoked, version=self._verifier.revocations.version)
 
     def _on_trust_metadata(self, raw: bytes) -> bool:
         try:
@@ -577,7 +576,7 @@ class Gateway(Service):
             return TooOldError(self._unknown.reported).detail
         if self.trust.status(self.clock())["stale"]:
             return "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
-        if self.certificate.serial in self._verifier.revocations.serials:
+        if self._verifier.is_revoked(self.certificate.serial):
             return "this gateway's own certificate was revoked: issue a new identity"
         return ""
 

@@ -112,8 +112,6 @@ class RejectReason(StrEnum):
     """The enrollment token is unknown or has been revoked."""
     SPENT_TOKEN = "spent_token"  # noqa: S105
     """The enrollment token has already been used."""
-    WRONG_OWNER = "wrong_owner"
-    """The enrollment token was issued to a different owner."""
     CLONED_KEY = "cloned_key"
     """The key or id is already enrolled."""
     NOT_ENROLLED = "not_enrolled"

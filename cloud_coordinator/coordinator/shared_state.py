@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.shared.audit.log import AuditEntry
-from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
@@ -81,7 +81,14 @@ class SharedState:
         )
         self.quarantine = FleetQuarantine(store)
         if (revocations := store.document(REVOCATIONS)) is not None:
-            self.verifier.revoke(own_message(revocations, Revocations)[0])
+            # This reports a corrupt message, or one of another version, with its own remedy.
+            own_message(revocations, Revocations)
+            try:
+                self.verifier.restore(revocations, now=clock())
+            except RemoteProtocolError as error:
+                raise CorruptStateError(
+                    f"the stored revocation list is not the authority's ({error}). Restore the database from a backup"
+                ) from error
 
     def start(self) -> None:
         """Check the audit log, and renew the trust metadata if that is due. A second call does no harm."""
@@ -94,9 +101,9 @@ class SharedState:
         if (revocations := self.store.document(REVOCATIONS)) is not None:
             self._retain(Broadcast.REVOKED, revocations)
 
-    def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
+    def revoke(self, message: bytes, revocations: Revocations) -> None:
         """Activate a verified revocation list, store it, and publish it once it is durable."""
-        self.verifier.revoke(revocations, by=by)
+        self.verifier.revoke(revocations)
         with self.store.transaction():
             self.store.put_document(REVOCATIONS, message)
             self.store.after_commit(partial(self._retain, Broadcast.REVOKED, message))

@@ -436,7 +436,7 @@ class DeviceRuntime:
             self._shared.renewal.doubt()
 
     def _check_certificate(self) -> None:
-        # The hub also revokes the certificate of a device that it moves to another site.
+        # The authority also revokes the certificate of a device that it moves to another site.
         if not self._trust.trusts_issuer or self._receiver.is_revoked:
             self._shared.renewal.doubt()
 
@@ -450,7 +450,7 @@ class DeviceRuntime:
         self._answers.sign_as(replace(identity, task=self._store.task))
         for holder in (self._presence, self._receiver, self._clock):
             holder.certificate = identity.certificate
-        # The gateway must learn the new certificate: a later revocation does not name the expired one.
+        # The presence has the certificate's expiry date.
         self._announcer.announce()
 
     def _on_received(self, topic: str, payload: bytes, *, retained: bool) -> None:

@@ -8,7 +8,9 @@ device that loses power or the answer sends the same bytes again and gets the sa
     identity/
       enroll.toml       URL of the enrollment service, and name of the hardware
       broker.toml       the broker of the device's site
-      request.bin      a request without an answer yet; holds the token, mode 0600
+      request.bin      a request without an answer yet
+
+The invitation's private key is used once, in memory, and is never written here.
 
 A renewal replaces two files, each in one step and in any order: old and new certificates are valid at the same time.
 Messages that were signed before carry the old certificate and stay valid until it expires.
@@ -33,19 +35,23 @@ from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.mqtt.tls import NO_CHECK_TIME, allow_unset_clock
 from fleetfed.shared.node.hub_client import TIMEOUT, HubClient, hub_address
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, parse_token
+from fleetfed.shared.trust import admission, certificates, x509
+from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
 from fleetfed.shared.trust.identity import FLEET_FILE, KEY_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import (
+    TOKEN_SIZE,
+    EnrollAnswer,
     EnrollRequest,
     Purpose,
 )
 from fleetfed.shared.wire.envelope import digest
 
 PENDING: Final = "request.bin"
+_LAST_DATE: Final = 1 << 47
+"""A day in the year 6429, in unix milliseconds. With much later dates, the device's clock would overflow."""
 PATHS: Final = {Purpose.ENROLL: "/v1/enroll", Purpose.RENEW: "/v1/renew"}
 
 
@@ -69,24 +75,24 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
         raise ConfigError(
             f"{directory} already has an identity. Run `fleetfed-device renew`, or choose an empty directory"
         )
-    owner, secret = _open_token(token)
+    invitation = admission.invitation_key(_open_token(token))
     hardware = config.hardware or hardware_name(directory.parent)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if seal or tpm.TOKEN_MARK in token:
         path = directory / KEY_FILE
         (SigningKey.load(path) if path.exists() else SigningKey.generate()).sealed().save(path)
     kept = _pending(directory)
-    if kept is not None and (kept.token, kept.hardware) == (secret, hardware):
+    if kept is not None and (kept.invitation, kept.hardware) == (invitation.public, hardware):
         # The answer to this request was lost; the same bytes get the same answer.
         return (directory / PENDING).read_bytes()
     key, tls_seed = _keys(directory)
     request = REQUEST.close(
         EnrollRequest(
             purpose=Purpose.ENROLL,
-            owner=owner,
             hardware=hardware,
-            tls_request=csr.request(tls_seed, owner),
-            token=secret,
+            tls_request=csr.request(tls_seed, "device"),
+            invitation=invitation.public,
+            endorsement=admission.endorse(invitation, key.public),
             nonce=os.urandom(16),
             issued_at=now,
         ),
@@ -116,9 +122,9 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
         EnrollRequest(
             purpose=Purpose.RENEW,
             fleet=certificate.fleet,
-            owner=certificate.owner,
             hardware=hardware,
             tls_request=csr.request(tls_seed, certificate.id),
+            certificate=identity.encoded_certificate,
             nonce=os.urandom(16),
             issued_at=now,
         ),
@@ -128,13 +134,17 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     return request
 
 
-def _open_token(token: str) -> tuple[str, bytes]:
-    """Return the owner and the secret of a token, which may be encrypted for this TPM."""
-    owner, bound, wrapped = token.strip().partition(tpm.TOKEN_MARK)
+def _open_token(token: str) -> bytes:
+    """Return the secret of a token, which may be encrypted for this TPM."""
     try:
-        return (owner, tpm.unwrap(base64.urlsafe_b64decode(wrapped))) if bound else parse_token(token)
-    except ValueError as error:
-        raise ConfigError("the token is incomplete; copy the whole token" if bound else str(error)) from error
+        secret = base64.urlsafe_b64decode(token.removeprefix(tpm.TOKEN_MARK) + "==")
+    except ValueError:
+        secret = b""
+    if secret and token.startswith(tpm.TOKEN_MARK):
+        secret = tpm.unwrap(secret)
+    if len(secret) != TOKEN_SIZE:
+        raise ConfigError("the invitation has no valid token. Ask the operator for a new one")
+    return secret
 
 
 def _pending(directory: Path) -> EnrollRequest | None:
@@ -211,20 +221,12 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         request = (directory / PENDING).read_bytes()
     except OSError as error:
         raise ConfigError(f"{directory} has no pending request. Run `fleetfed join` first") from error
-    asked = REQUEST.open(request)
     sealed = ANSWER.open(data)
     answer = sealed.body
     if answer.request != digest(request):
         raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the response does not match the pending request")
     key, _ = _keys(directory)
-    certificate = certificates.verify(answer.certificate, sealed.key)
-    named = (certificate.fleet, certificate.id, certificate.site, certificate.owner)
-    if (
-        certificate.role is not Role.DEVICE
-        or certificate.public_key != key.public
-        or named != (answer.fleet, answer.id, answer.site, asked.body.owner)
-    ):
-        raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate does not match the request")
+    certificate = _checked_certificate(answer, sealed.key, key.public)
     pins = pin(answer.tls_authorities), pin(answer.authority, answer.root)
     if invitation is not None and pins != (invitation.ca, invitation.root):
         raise RemoteProtocolError(RejectReason.WRONG_FLEET, "the response has another CA or root than the invitation")
@@ -236,11 +238,11 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
             raise RemoteProtocolError(
                 RejectReason.BAD_CERTIFICATE, "the response is from a different authority or for a different device"
             )
-        # A renewal never lowers the privacy spending, and keeps the pinned trust metadata.
-        spent = max(spent, before.spent)
-        root, bundle = before.root, before.bundle
+        # A stolen hub must not change these, because its successor could not undo that.
+        spent, root, bundle = before.spent, before.root, before.bundle
     else:
         write_atomic(directory / TLS_DIRECTORY / "ca.pem", answer.tls_authorities)
+    _check_tls(directory, answer.tls_certificate)
     url = EnrollmentConfig.load(directory).url
     if answer.broker_port and (answer.broker_host or url):
         assign_broker(directory, answer.broker_host or hub_address(url)[0], answer.broker_port)
@@ -248,7 +250,6 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         (directory / PENDING).unlink()
         return before
     write_atomic(directory / TLS_DIRECTORY / "cert.pem", answer.tls_certificate)
-    _check_tls(directory)
     identity = Identity(
         key=key,
         certificate=certificate,
@@ -264,15 +265,36 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     return identity
 
 
-def _check_tls(directory: Path) -> None:
+def _checked_certificate(answer: EnrollAnswer, signer: bytes, own_key: bytes) -> Certificate:
+    """Return the certificate in an answer, if a hub of the fleet issued it for this key and the authority admits it."""
+    issuer = certificates.verify(answer.issuer, answer.authority)
+    if issuer.role is not Role.ENROLLER or issuer.public_key != signer:
+        raise RemoteProtocolError(RejectReason.WRONG_ROLE, "the response was not signed by an enrollment service")
+    certificate = certificates.verify(answer.certificate, signer)
+    if certificate.role is not Role.DEVICE or certificate.public_key != own_key:
+        raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate does not match the request")
+    if not admission.is_admitted(admission.claimed_by(certificate), certificate.fleet, answer.authority):
+        raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this certificate")
+    if not certificate.not_before < certificate.not_after < _LAST_DATE:
+        raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate has impossible dates")
+    return certificate
+
+
+def _check_tls(directory: Path, certificate: bytes) -> None:
+    """Load a TLS certificate before it replaces the current one. With an unusable one, the device could not start."""
     tls = directory / TLS_DIRECTORY
+    staged = tls / "cert.pem.new"
+    staged.write_bytes(certificate)
     try:
         context = ssl.create_default_context(cafile=tls / "ca.pem")
-        context.load_cert_chain(tls / "cert.pem", tls / "key.pem", password=lambda: b"")
-    except (OSError, ssl.SSLError) as error:
+        context.load_cert_chain(staged, tls / "key.pem", password=lambda: b"")
+        x509.read(staged)
+    except (OSError, ValueError) as error:
         raise RemoteProtocolError(
             RejectReason.BAD_CERTIFICATE, f"the TLS certificate cannot be loaded: {error}"
         ) from error
+    finally:
+        staged.unlink()
 
 
 def renew(

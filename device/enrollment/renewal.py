@@ -112,8 +112,8 @@ class Renewal:
         from fleetfed.shared.node.hub_client import NotReachedError
 
         try:
-            certificate = Identity.load(self._directory).certificate
-            now = self._clock()
+            before = Identity.load(self._directory)
+            certificate, now = before.certificate, self._clock()
             # The file's time is that of the last answer, and survives a power cut.
             is_recent = abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in
             if now < due(certificate) and is_recent and not self._doubted.is_set():
@@ -128,7 +128,7 @@ class Renewal:
         except (NotReachedError, ConfigError, OSError) as error:
             return self._failed(str(error))
         self._doubted.clear()
-        if identity.certificate.serial == certificate.serial:
+        if identity.encoded_certificate == before.encoded_certificate:
             if now < due(certificate):
                 self._failures = 0
                 return _FIRST

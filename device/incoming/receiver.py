@@ -145,7 +145,7 @@ class DeviceReceiver:
     def is_revoked(self) -> bool:
         """Whether this device's certificate is revoked. A gateway's receipt applies until a newer list arrives."""
         own, listed, told = self.certificate.serial, self._verifier.revocations, self._told_revoked
-        return own in listed.serials or (told is not None and told[0] == own and told[1] >= listed.version)
+        return self._verifier.is_revoked(own) or (told is not None and told[0] == own and told[1] >= listed.version)
 
     @property
     def must_ask_if_revoked(self) -> bool:
@@ -208,8 +208,7 @@ class DeviceReceiver:
                 self.node = read_presence(payload)
                 return NodeReady(retained) if self.node.state is MemberState.READY else None
             case BroadcastTopic(what=Broadcast.REVOKED_SHORT):
-                lists, by = verifier.open_revocations(payload, now=now, short=True)
-                if verifier.revoke(lists, by=by):
+                if verifier.revoke(verifier.open_revocations(payload, now=now, short=True)):
                     self._on_revocations(payload)
                     self._waiting.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.TRUST):

@@ -349,9 +349,7 @@ class ControlClient:
                         # The coordinator has just connected. It may have died while it handled a request.
                         self._repeat_pending()
                 case BroadcastTopic(what=Broadcast.REVOKED):
-                    now = unix_ms()
-                    news, _, by = self._verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
-                    self._verifier.revoke(news, by=by)
+                    self._verifier.revoke(self._verifier.open_revocations(payload, now=unix_ms()))
                     self._published_list = payload
                 case BroadcastTopic(what=Broadcast.STATUS):
                     status, _, _ = self._verifier.open(payload, Status, kind=MessageKind.STATUS, now=unix_ms())

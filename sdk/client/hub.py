@@ -1,10 +1,12 @@
-"""An operator's commands to the hub: invite, list, move and revoke devices, and update the authority's files."""
+"""An operator's commands to the hub: invite, list and lock out devices, and update the authority's files."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
+from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.control.errors import CommandFailedError
@@ -13,7 +15,8 @@ from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.hub import HubOperation, HubReply, ImportAuthority
+from fleetfed.shared.wire.enrollment import AdmittedDevice
+from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, ImportAuthority
 
 
 class Hub:
@@ -54,6 +57,14 @@ class Hub:
             return self._client.ask(operation, key or self.identity.key, self.identity.encoded_certificate)
         except RemoteProtocolError as error:
             raise CommandFailedError(f"the hub rejected the command: {error}") from error
+
+    def admitted(self, keyring: Keyring, names: Sequence[str]) -> tuple[AdmittedDevice, ...]:
+        """Return the enrolled devices with these IDs, verified with the authority's key. Errors are as `ask`."""
+        if not names:
+            return ()
+        reported = self.ask(FindDevices(names=tuple(names))).admitted
+        admissions.check_reported(keyring, names, reported)
+        return reported
 
     def update(self, keyring: Keyring) -> None:
         """Send the key directory's public files, from which the hub makes the brokers' lists. Errors are as `ask`."""

@@ -1,13 +1,15 @@
-"""Exchange revocation lists and trust metadata with the coordinator, for the commands that sign them."""
+"""Exchange revocation lists, trust metadata and quarantines with the coordinator, for the commands about members."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.control import commands
-from fleetfed.shared.control.errors import NoAnswerError
+from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.wire.messages import Revocations
 
 
@@ -52,6 +54,26 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
         # The signed list is on disk, so only its delivery has to be repeated.
         return f"The list was not delivered: {str(error).rstrip('.')}. To try again, run: fleetfed revoke"
     return ""
+
+
+def deliver_changes(operator: Path, changes: Sequence[commands.Change[Any]]) -> None:
+    """Change the quarantine. A device that is already in the wanted state is not an error.
+
+    Raises:
+        NoAnswerError: the broker or the coordinator did not answer.
+        RejectedError: the coordinator rejected a change.
+    """
+
+    async def send() -> None:
+        async with ControlClient(OperatorConfig.load(operator)) as client:
+            for change in changes:
+                try:
+                    await client.ask(change)
+                except RejectedError as error:
+                    if error.label not in ("already_quarantined", "not_quarantined"):
+                        raise
+
+    asyncio.run(send())
 
 
 def deliver_bundle(operator: Path, bundle: bytes) -> None:

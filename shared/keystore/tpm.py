@@ -17,7 +17,7 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError
 
 TOKEN_MARK: Final = ".tpm-"  # noqa: S105 - not a password
-"""Separates the owner from the encrypted secret in an enrollment token for one TPM."""
+"""Precedes the encrypted secret in an enrollment token for one TPM."""
 _FIXED: Final = "fixedtpm|fixedparent|userwithauth|noda"
 """Without ``noda``, the TPM counts each power cut as a wrong password, and eventually locks the key."""
 _PRIMARY: Final = f"createprimary -C o -G ecc256:aes128cfb -a {_FIXED}|sensitivedataorigin|restricted|decrypt -c parent"

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.shared import config
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 
 _FILE: Final = "broker.toml"
+_HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9A-Fa-f]*:[0-9A-Fa-f:.]+", re.ASCII)
 
 
 def assign_broker(identity: Path, host: str, port: int) -> None:
-    """Record the broker's address in an identity directory."""
+    """Record the broker's address in an identity directory.
+
+    Raises:
+        RemoteProtocolError: `MALFORMED`: ``host`` is not a host name or an IP address.
+    """
+    # With any other text, the device could neither start nor ask the hub for another address.
+    if not _HOST.fullmatch(host):
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the hub assigned the invalid broker host {host!r}")
     path, content = identity / _FILE, f"host = {json.dumps(host)}\nport = {port}\n".encode()
     if not path.exists() or path.read_bytes() != content:
         write_atomic(path, content)

@@ -21,7 +21,6 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import (
     MAX_ANSWER,
     MAX_REQUEST,
-    TOKEN_SIZE,
     EnrollAnswer,
     EnrollRequest,
 )
@@ -110,41 +109,3 @@ def enrollment_authority(public_key: bytes) -> Authority:
 def hardware_hash(owner: str, hardware: str) -> bytes:
     """Return the registry's pseudonym for a piece of hardware. It detects duplicates without identifying the device."""
     return hashlib.blake2b(f"{owner}\0{hardware}".encode(), digest_size=16, person=b"ff-hardware").digest()
-
-
-# --- Tokens ----------------------------------------------------------------------------------------------------------
-
-_ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"
-"""Crockford's base 32: no letter looks like a digit."""
-_LETTERS: Final = 26
-_MARK: Final = "."
-
-
-def format_token(owner: str, secret: bytes) -> str:
-    """Return a token as people see it: ``owner.xxxxx-xxxxx-…``."""
-    number = int.from_bytes(secret)
-    text = "".join(_ALPHABET[number >> 5 * at & 31] for at in reversed(range(_LETTERS)))
-    return owner + _MARK + "-".join(text[at : at + 5] for at in range(0, _LETTERS, 5))
-
-
-def parse_token(text: str) -> tuple[str, bytes]:
-    """Return owner and secret of a token that a person typed.
-
-    Raises:
-        ValueError: the text is not a token.
-    """
-    owner, _, rest = text.strip().lower().rpartition(_MARK)
-    letters = rest.replace("-", "").translate(str.maketrans("oil", "011"))
-    if not owner or len(letters) != _LETTERS or set(letters) - set(_ALPHABET):
-        raise ValueError("a token has the form OWNER.xxxxx-xxxxx-xxxxx-xxxxx-xxxxx-x; copy the whole token")
-    number = 0
-    for letter in letters:
-        number = number << 5 | _ALPHABET.index(letter)
-    if number >> 8 * TOKEN_SIZE:
-        raise ValueError("this token contains a typo")
-    return owner, number.to_bytes(TOKEN_SIZE)
-
-
-def token_hash(secret: bytes) -> bytes:
-    """Return the hash to store of a token. It is 128 random bits: no salt and no slow hash are needed."""
-    return hashlib.blake2b(secret, digest_size=32, person=b"ff-token").digest()

@@ -54,7 +54,7 @@ class Invitation:
         ca: The `pin` of the CA certificate that servers are verified with, in PEM.
         expires: Unix milliseconds.
         hub: The URL at which a device enrolls.
-        token: The token for that.
+        token: The secret of the invitation's key, in URL-safe Base64. After a mark, it is encrypted for one TPM.
         root: The `pin` of the authority's key and the root of the trust metadata.
         services: What a machine other than a device runs, in the order of starting.
     """

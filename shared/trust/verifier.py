@@ -1,7 +1,7 @@
 """Verify signed messages. Checks run in a fixed order, and nothing is parsed until they pass.
 
 1. the header parses and is of this fleet;
-2. the certificate is the authority's, for this key, valid now, not revoked;
+2. the certificate is the authority's, or carries its admission, and is for this key, valid now, not revoked;
 3. its role may send this kind of message, and the topic's identity is its own;
 4. the signature covers these exact bytes;
 5. the message has not expired;
@@ -19,8 +19,8 @@ from typing import Final, TypeVar
 
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
-from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
+from fleetfed.shared.trust import admission, certificates
+from fleetfed.shared.trust.certificates import OPERATORS, Certificate, RevokedSerials, Role
 from fleetfed.shared.trust.keys import signature_is_good
 from fleetfed.shared.trust.policy import Policy, check_plan
 from fleetfed.shared.wire import codec
@@ -35,7 +35,6 @@ from fleetfed.shared.wire.envelope import (
     parse_header,
     signed_bytes,
 )
-from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Manifest, Plan, Revocations
 from fleetfed.shared.wire.trust import Directory
 
@@ -55,7 +54,7 @@ ALLOWED_SENDERS: Final[dict[MessageKind, frozenset[Role]]] = {
     MessageKind.REQUEST: OPERATORS,
     MessageKind.RESPONSE: frozenset({Role.COORDINATOR}),
     MessageKind.STATUS: frozenset({Role.COORDINATOR}),
-    MessageKind.REVOCATIONS: frozenset({Role.AUTHORITY, Role.ENROLLER}),
+    MessageKind.REVOCATIONS: frozenset({Role.AUTHORITY}),
     MessageKind.COSIGN: frozenset({Role.GATEWAY}),
     MessageKind.RESULTS: frozenset({Role.GATEWAY, Role.COORDINATOR}),
     MessageKind.DEVICES: frozenset({Role.GATEWAY}),
@@ -75,6 +74,11 @@ class Authority:
 
     public_key: bytes
     roles: frozenset[Role]
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether this is the owners' own key. Any other certifies only devices that such a key has admitted."""
+        return Role.AUTHORITY in self.roles
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,11 +112,6 @@ class Trust:
         return replace(self, expires=0)
 
 
-MAX_VERSION_STEP: Final = 1 << 20
-"""Limit for an enrollment service that raises the revocation list's version. A thief of its key could otherwise use
-up all versions at once, and no certificate could ever be revoked again."""
-
-
 class Verifier:
     """Verifier of one fleet's messages: it trusts the authority and the members that it certified and did not revoke.
 
@@ -137,7 +136,7 @@ class Verifier:
         self._known: OrderedDict[bytes, Certificate] = OrderedDict()
         self._cache = cache
         self._revocations = Revocations(version=1)
-        self._revoked: frozenset[int] = frozenset()
+        self._revoked = RevokedSerials()
         self._have_list = False
         self.policy = Policy()
         self._trust: Trust | None = None
@@ -152,6 +151,11 @@ class Verifier:
     def revocations(self) -> Revocations:
         """The current list."""
         return self._revocations
+
+    @property
+    def revoked(self) -> RevokedSerials:
+        """The serial numbers that the current list revokes."""
+        return self._revoked
 
     @property
     def authorities(self) -> frozenset[Authority]:
@@ -182,17 +186,11 @@ class Verifier:
         if leader.has_list:
             self.revoke(leader.revocations)
 
-    def revoke(self, revocations: Revocations, *, by: Certificate | None = None) -> bool:
+    def revoke(self, revocations: Revocations) -> bool:
         """Apply a verified list, and return whether it is new.
 
-        Args:
-            revocations: the list.
-            by: who signed it. The list of an enroller only adds to the current one, so it cannot restore a revoked
-                member.
-
         Raises:
-            RemoteProtocolError: `REPLAYED`: older than the current list; `TOO_LARGE`: it would add too many;
-                `OUT_OF_RANGE`: an enroller's version leaves none for those that follow.
+            RemoteProtocolError: `REPLAYED`: it is older than the current list.
         """
         if self._have_list:
             if revocations.version < self._revocations.version:
@@ -203,29 +201,15 @@ class Verifier:
                 )
             if revocations.version == self._revocations.version:
                 return False
-        if by is not None and by.role is Role.ENROLLER:
-            if revocations.version - self._revocations.version > MAX_VERSION_STEP:
-                raise RemoteProtocolError(
-                    RejectReason.OUT_OF_RANGE,
-                    f"the revocation list (version {revocations.version}) is too far ahead of the active version "
-                    f"({self._revocations.version})",
-                )
-            every = self._revoked.union(revocations.serials)
-            if len(every) > 2 * MAX_REVOKED:
-                raise RemoteProtocolError(
-                    RejectReason.TOO_LARGE, f"there are too many revoked serial numbers ({len(every)})"
-                )
-            needed = every.intersection((*self._revocations.for_devices, *revocations.for_devices))
-            revocations = replace(revocations, serials=tuple(sorted(every)), for_devices=tuple(sorted(needed)))
         self._revocations = revocations
-        self._revoked = frozenset(revocations.serials)
+        self._revoked = RevokedSerials(revocations.serials)
         self._have_list = True
         for follower in self.followers:
             follower.revoke(revocations)
         return True
 
-    def open_revocations(self, data: bytes, *, now: int, short: bool = False) -> tuple[Revocations, Certificate]:
-        """Verify a revocation list; return it and its signer.
+    def open_revocations(self, data: bytes, *, now: int, short: bool = False) -> Revocations:
+        """Verify that the authority signed a revocation list, and return it.
 
         Args:
             data: the message, as signed.
@@ -237,10 +221,10 @@ class Verifier:
             RemoteProtocolError: the first check that fails.
         """
         header = parse_header(data)
-        by = self.header(header, kind=MessageKind.REVOCATIONS, now=now)
+        self.header(header, kind=MessageKind.REVOCATIONS, now=now)
         if short and len(data) == header.size:
-            return codec.decode(Revocations, header.extension, limit=MAX_EXTENSION), by
-        return decode_signed(Revocations, header.fields, memoryview(data)[header.size :]), by
+            return codec.decode(Revocations, header.extension, limit=MAX_EXTENSION)
+        return decode_signed(Revocations, header.fields, memoryview(data)[header.size :])
 
     def restore(self, data: bytes, *, now: int, short: bool = False) -> None:
         """Reactivate a list that was verified when it was kept.
@@ -257,8 +241,7 @@ class Verifier:
             RemoteProtocolError: it is corrupt, or another fleet's.
         """
         issued = parse_header(data).fields.issued_at
-        revocations, by = self.open_revocations(data, now=issued or now, short=short)
-        self.revoke(revocations, by=by)
+        self.revoke(self.open_revocations(data, now=issued or now, short=short))
 
     def certificate(self, encoded: bytes, *, now: int) -> Certificate:
         """Verify a certificate: authority, fleet, time, revocation.
@@ -370,7 +353,14 @@ class Verifier:
                 RejectReason.BAD_CERTIFICATE,
                 f"the issuer is not allowed to grant the {certificate.role.name} role",
             )
+        if not authority.is_offline and not self._is_admitted(certificate):
+            raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, f"the authority did not admit {certificate.id}")
         return certificate
+
+    def _is_admitted(self, certificate: Certificate) -> bool:
+        device = admission.claimed_by(certificate)
+        keys = (each.public_key for each in self._authorities.values() if each.is_offline)
+        return any(admission.is_admitted(device, certificate.fleet, key) for key in keys)
 
     def header(self, header: SignedHeader, *, kind: MessageKind, now: int, sender: str | None = None) -> Certificate:
         """Verify a header; return the certificate of its signer.

@@ -11,8 +11,8 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
-from fleetfed.shared.wire.fields import Bytes16, Bytes32, Id, Millis
+from fleetfed.shared.wire.envelope import MAX_CERTIFICATE, SIGNATURE_SIZE
+from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Id, Millis
 from fleetfed.shared.wire.limits import KIB, MAX_ID
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
@@ -20,6 +20,9 @@ MAX_REQUEST: Final = 4 * KIB
 """Largest request in bytes; checked before anything is read."""
 MAX_ANSWER: Final = 256 * KIB
 TOKEN_SIZE: Final = 16
+ADMISSION_SIZE: Final = 32 + 2 * SIGNATURE_SIZE
+MAX_INVITATION: Final = 2**31 - 1
+"""Largest number of an invitation, so that the serial numbers of its devices fit into 63 bits."""
 IMAGE_PREFIX: Final = "image:"
 """Marks a hardware name that all boards from one disk image may share."""
 
@@ -37,26 +40,59 @@ class Purpose(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Grant:
+    """The authority's permission for an invitation to admit devices; see `fleetfed.shared.trust.admission`.
+
+    Attributes:
+        number: identifies the invitation in its label and in the serial numbers of its devices.
+        key: the invitation's public key.
+        site, owner: those of its devices.
+        device: the id of its one device; empty if each id is derived from the device's key.
+        signature: the authority's, which also covers the fleet's name.
+    """
+
+    number: Annotated[int, Range(1, MAX_INVITATION)]
+    key: Bytes32
+    site: Id
+    owner: Id
+    device: Annotated[str, Length(0, MAX_ID)] = ""
+    signature: Annotated[bytes, Length(0, SIGNATURE_SIZE)] = b""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdmittedDevice:
+    """The fields of an enrolled device's certificate that the hub cannot choose. ``admission`` proves the others."""
+
+    id: Id
+    site: Id
+    owner: Id
+    serial: Count
+    public_key: Bytes32
+    admission: Annotated[bytes, Length(ADMISSION_SIZE, ADMISSION_SIZE)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EnrollRequest:
     """A device's request, signed by the key that is to be certified.
 
     Attributes:
         purpose: enroll or renew.
         fleet: name of the fleet; empty if the device does not know it yet.
-        owner: person or organization responsible for the device.
         hardware: name of this piece of hardware, such as a serial number or a machine id.
         tls_request: PKCS#10 request (DER) for the key that logs in at the broker.
-        token: secret of the invitation's token; empty to renew.
+        invitation, endorsement: the invitation's public key, and its signature of the device's key; empty to renew.
+        certificate: the certificate to renew, from which a new hub learns the device; empty to enroll.
         nonce: random, so that no two requests are equal by accident.
         issued_at: unix milliseconds; 0 from a device without a clock.
     """
 
     purpose: Purpose
     fleet: Annotated[str, Length(0, MAX_ID)] = ""
-    owner: Id
     hardware: Annotated[str, Length(1, 200)]
     tls_request: Annotated[bytes, Length(1, 2 * KIB)]
-    token: Annotated[bytes, Length(0, TOKEN_SIZE)] = b""
+    invitation: Annotated[bytes, Length(0, 32)] = b""
+    endorsement: Annotated[bytes, Length(0, SIGNATURE_SIZE)] = b""
+    certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE)] = b""
     nonce: Bytes16
     issued_at: Millis = 0
 
@@ -67,22 +103,19 @@ class EnrollAnswer:
 
     Attributes:
         request: `digest` of the answered request.
-        fleet, id, site, owner: as in the certificate.
         authority: the offline authority's public key, which the device pins.
+        issuer: the service's own certificate, from that authority.
         certificate: the fleet certificate of the device's key.
         tls_certificate: certificate (PEM) for the login at the broker; its common name is the id.
         tls_authorities: authorities (PEM) that certify the broker and this service.
-        spent: participations that the device's privacy ledger begins with.
+        spent: participations that the device's privacy ledger begins with; a device ignores it in a renewal.
         root, bundle: the fleet's trust metadata, for the device to pin; empty in a renewal.
         broker_host, broker_port: the broker of the device's site. An empty host is the hub, and port 0 is unknown.
     """
 
     request: Bytes32
-    fleet: Id
-    id: Id
-    site: Id
-    owner: Id
     authority: Bytes32
+    issuer: Annotated[bytes, Length(1, MAX_CERTIFICATE)]
     certificate: Annotated[bytes, Length(1, MAX_CERTIFICATE)]
     tls_certificate: Annotated[bytes, Length(1, 8 * KIB)]
     tls_authorities: Annotated[bytes, Length(1, 32 * KIB)]

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire.enrollment import SPENT_ALL
+from fleetfed.shared.wire.enrollment import SPENT_ALL, AdmittedDevice, Grant
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 from fleetfed.shared.wire.limits import MAX_REVOKED, MIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
@@ -24,18 +24,15 @@ _Names = Annotated[tuple[str, ...], Length(0, MAX_REVOKED)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InviteDevices:
-    """Create a token. The fields are as for `Enroller.create_token`.
+    """Let devices enroll with an invitation. Only the authority's key may sign this.
 
     Attributes:
-        site: Empty for the fleet's only site.
-        owner: Empty for the name of the site.
+        uses, lifetime, spent: As for `Enroller.add_token`.
         root, bundle: The operator's trust metadata, which the invitation pins.
     """
 
     op: Literal["invite"] = "invite"
-    site: str = ""
-    owner: str = ""
-    device: str = ""
+    grant: Grant
     uses: Annotated[int, Range(1, MAX_USES)] = 1
     lifetime: Annotated[int, Range(1, MAX_LIFETIME)]
     spent: Annotated[int, Range(0, SPENT_ALL)] | None = None
@@ -51,20 +48,27 @@ class ListEnrollments:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RevokeEnrollments:
-    """Revoke devices by ID, and invitations by label."""
+class FindDevices:
+    """Get the admissions of the devices with these IDs, in this order."""
 
-    op: Literal["revoke"] = "revoke"
-    names: _Names = ()
+    op: Literal["find"] = "find"
+    names: _Names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MoveDevices:
-    """Assign devices to another site."""
+class LockOut:
+    """Make the brokers and the service reject devices by ID, and cancel invitations by label."""
 
-    op: Literal["move"] = "move"
+    op: Literal["lock"] = "lock"
     names: _Names
-    site: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unlock:
+    """Undo a `LockOut` of devices. Those that the authority has revoked stay revoked."""
+
+    op: Literal["unlock"] = "unlock"
+    names: _Names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +86,7 @@ class FetchBrokerFiles:
     op: Literal["files"] = "files"
 
 
-HubOperation = InviteDevices | ListEnrollments | RevokeEnrollments | MoveDevices | ImportAuthority | FetchBrokerFiles
+HubOperation = InviteDevices | ListEnrollments | FindDevices | LockOut | Unlock | ImportAuthority | FetchBrokerFiles
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,7 +112,13 @@ class InvitationRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnrolledRow:
-    """An enrolled device and its latest certificate; ``spent`` counts participations from before its enrollment."""
+    """An enrolled device and its latest certificate.
+
+    Attributes:
+        spent: Participations from before its enrollment.
+        revoked: When the authority signed the current list, if that revokes the device; otherwise 0.
+        locked_out: When an operator locked it out, or 0.
+    """
 
     id: str
     site: str
@@ -117,6 +127,7 @@ class EnrolledRow:
     not_after: int
     spent: int
     revoked: int
+    locked_out: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,14 +135,12 @@ class HubReply:
     """The result of a command.
 
     Attributes:
-        token: The secret text of a new token.
         invitations, devices: Those that the command created or listed.
-        revocations: The service's signed revocation list, for the coordinator.
+        admitted: The devices that the command found or changed.
         files: A broker's files, by name.
     """
 
-    token: str = ""
     invitations: tuple[InvitationRow, ...] = ()
     devices: tuple[EnrolledRow, ...] = ()
-    revocations: bytes = b""
+    admitted: tuple[AdmittedDevice, ...] = ()
     files: dict[str, bytes] = field(default_factory=dict)

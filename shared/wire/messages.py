@@ -845,6 +845,7 @@ class Revocations:
     """The authority's signed, retained list of revoked serial numbers. Its ``version`` never decreases.
 
     Attributes:
+        serials: a multiple of 2^32 stands for an invitation and all its devices.
         for_devices: those of ``serials`` that are not known to be devices'; the short list has these alone.
     """
 

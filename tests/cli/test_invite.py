@@ -99,3 +99,41 @@ def test_replaced_coordinator_is_revoked_and_its_successor_gets_the_online_keys(
     assert {row["id"] for row in hub.run("members")["members"] if row["revoked"]} == {"coordinator"}
     assert "user coordinator\ntopic deny" in acl(hub)
     assert len(list(Path("cloud/coordinator/identity/trust").glob("*.key"))) == 2
+
+
+def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_revoke(hub: JoinedHub) -> None:
+    invited = hub.run("invite device --id d-1")
+    label = invited["label"]
+    hub.run(f"join {invited['invitation']} --dir d")
+    hub.run("invite gateway --site north")
+    Path("keys/identities/operator").rename("own")
+    Path("keys").rename("away")
+    Path("operator.toml").write_text(Path("operator.toml").read_text().replace("keys/identities/operator", "own"))
+    for line in ("invite device --site main", "move d-1 --site north", f"revoke {label} --with-devices", "revoke"):
+        assert "needs the key directory" in hub.fails(line)
+    result = hub.run("revoke d-1", 1)
+    assert (result["revoked"], result["locked_out"]) == ([], ["d-1"])
+    assert "user d-1\ntopic deny" in acl(hub)
+    hub.run("revoke --dir away")
+    assert not Path("away/revocations.bin").exists()
+    assert hub.run("revoke --undo d-1", 1)["unlocked"] == ["d-1"]
+    assert "d-1" not in acl(hub)
+
+
+def test_invitation_is_canceled_alone_or_revoked_with_its_devices_wherever_they_have_moved(hub: JoinedHub) -> None:
+    leaked, other = hub.run("invite device --count 3"), hub.invite()
+    for name, line in {"a": leaked["invitation"], "b": leaked["invitation"], "c": other}.items():
+        hub.run(f"join {line} --dir {name} --hardware {name}")
+    moved, stayed, _ = (each.id for each, _ in sorted(hub.enroller.devices(), key=lambda pair: pair[0].enrolled))
+    hub.run("invite gateway --site north")
+    hub.run(f"move {moved} --site north", 1)
+    hub.run(f"revoke {leaked['label']}")
+    assert not [row for row in hub.run("members")["members"] if row["revoked"]]
+    hub.run(f"revoke {leaked['label']} --with-devices", 1)
+    assert {row["id"] for row in hub.run("members")["members"] if row["revoked"]} == {moved, stayed}
+    assert f"user {moved}\ntopic deny" in acl(hub)
+    assert "not enrolled" in hub.fails(f"revoke i-1{leaked['label'][3:-2]}zz --with-devices")
+
+
+def test_line_of_a_device_is_short_enough_to_paste(hub: JoinedHub) -> None:
+    assert len(hub.invite(f"--owner {'o' * 48} --id d-{'1' * 46}")) < 200

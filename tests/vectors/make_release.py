@@ -12,6 +12,7 @@ import sys
 import tarfile
 import tempfile
 from contextlib import closing
+from dataclasses import asdict
 from pathlib import Path
 
 from fleetfed_testing.local_fleet import running
@@ -24,6 +25,7 @@ from fleetfed.device.serving.examples import Examples
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.invitation import Invitation
 from fleetfed.shared.version import VERSION
+from fleetfed.shared.wire.enrollment import Grant
 from tests.vectors import make_formats, make_wire
 
 _LEFT_OUT = {"logs", "broker.toml", "operator.toml"}
@@ -52,9 +54,9 @@ def _add_other_files(directory: Path) -> None:
     consent.resume(directory / "consent.json", now=now)
     invitation = Invitation(fleet="demo", ca=bytes(16), expires=now, hub="https://hub", token="secret", root=bytes(16))
     (directory / "invitation").write_text(invitation.to_text())
-    names = {"label": "first", "owner": "plant", "site": "north", "device": "", "trust": ""}
+    grant = Grant(number=1, key=bytes(32), site="north", owner="plant", signature=bytes(64))
     with closing(EnrollmentStore(directory / "hub.db")) as hub:
-        hub.add(Token(hash=bytes(32), spent_rounds=None, created=now, expires=now, uses=1, used=0, revoked=0, **names))
+        hub.add(Token(**asdict(grant), spent_rounds=None, created=now, expires=now, trust=""))
 
 
 def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:

@@ -123,4 +123,4 @@ def test_released_keys_invitation_and_hub_registry_are_readable(tmp_path: Path) 
     assert "d-01" in {each.id for each in Keyring.load(tmp_path / "keys").members}
     assert parse_invitation((tmp_path / "invitation").read_text()).token == "secret"
     with closing(EnrollmentStore(tmp_path / "hub.db")) as hub:
-        assert [each.label for each in hub.tokens()] == ["first"]
+        assert [each.owner for each in hub.tokens()] == ["plant"]

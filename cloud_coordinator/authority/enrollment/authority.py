@@ -12,15 +12,17 @@ from dataclasses import replace
 from typing import Final
 
 from fleetfed.broker.inventory import render_inventory
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.decisions import ISSUERS, REVOCATIONS
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys import authoring
+from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, Network
-from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort
+from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.tuf import Targets
@@ -61,12 +63,17 @@ def public_files(keyring: Keyring) -> dict[str, bytes]:
         served = [each for each in inventory.sites if network.broker_site(each) == site]
         text = render_inventory(inventory_of(keyring, sites=served, list_devices=False)) if served else ""
         found[site_inventory(site)] = text.encode()
+    enrollers = (each for each in keyring.members if each.role is MemberRole.ENROLLER)
+    found[ISSUERS] = b"".join(bytes.fromhex(each.public_key) for each in enrollers)
+    # The hub stores the files in this order. Without its move, a device would appear to be revoked.
+    if (keyring.directory / MOVES).exists():
+        found[MOVES] = (keyring.directory / MOVES).read_bytes()
     if (signed := keyring.revocations()) is not None:
         found[REVOCATIONS] = signed
     return found
 
 
-def import_files(enroller: Enroller, found: Mapping[str, bytes], *, now: int) -> None:
+def import_files(enroller: Enroller, found: Mapping[str, bytes]) -> None:
     """Store the result of `public_files`.
 
     Raises:
@@ -75,9 +82,10 @@ def import_files(enroller: Enroller, found: Mapping[str, bytes], *, now: int) ->
     if invalid := [name for name in found if not re.fullmatch(r"\w[\w.-]*", name)]:
         raise ConfigError(f"{invalid[0]!r} is not the name of a file of the authority")
     current = None
-    # A corrupt list is replaced.
-    with suppress(ConfigError):
-        current = enroller.imported_revocations(now=now)
+    # A corrupt file is replaced.
+    with suppress(ConfigError, StorageError):
+        verifier = enroller.decisions.read().verifier
+        current = verifier.revocations if verifier.has_list else None
     version = decode_message(Revocations, found[REVOCATIONS])[0].version if REVOCATIONS in found else 0
     if current is not None and version < current.version:
         raise ConfigError(

@@ -21,7 +21,7 @@ from fleetfed.broker.inventory import BrokerMember, Inventory, load_inventory
 from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.enrollment.authority import BUNDLE, CRL, INVENTORY
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import DISK, write_atomic
 from fleetfed.shared.trust import x509
@@ -72,9 +72,6 @@ def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -
         ConfigError: an imported file is missing or invalid, or the directory cannot be written.
     """
     files = broker_files(enroller, INVENTORY, now=now, listed=settings.listed, topic_prefix=settings.topic_prefix)
-    signed = enroller.revocations()
-    if signed is not None:
-        files[REVOCATIONS] = signed
     try:
         replace_all(settings.out, files)
     except OSError as error:
@@ -113,7 +110,7 @@ def _with_enrolled(base: Inventory, enroller: Enroller, listed: bool) -> Invento
                 f"{device.id} has two identities, one from this enrollment service and one from the offline "
                 "authority; revoke one of them"
             )
-        if device.revoked or (listed and device.site not in base.sites):
+        if device.is_excluded or (listed and device.site not in base.sites):
             denied.add(device.id)
             continue
         # The offline authority may have revoked an earlier member with this id.

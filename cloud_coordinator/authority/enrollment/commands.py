@@ -5,13 +5,14 @@ A command has no nonce. Only the service receives it, over TLS, so nobody else c
 
 from __future__ import annotations
 
-from fleetfed.broker.inventory import Inventory, load_inventory
-from fleetfed.cloud_coordinator.authority.enrollment.authority import INVENTORY, import_files, site_inventory
+from collections.abc import Iterable
+
+from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, site_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
-from fleetfed.cloud_coordinator.authority.enrollment.store import Token
+from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
 from fleetfed.cloud_coordinator.authority.keys.network import Network
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.enrollment import OpenedMessage
 from fleetfed.shared.wire import hub
@@ -35,30 +36,32 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
         raise RemoteProtocolError(
             RejectReason.WRONG_SENDER, "the hub lists no such broker. Run `fleetfed keys publish`"
         )
-    if isinstance(operation, hub.ImportAuthority):
+    if isinstance(operation, hub.ImportAuthority | hub.InviteDevices):
         if command.key != enroller.identity.authority_key:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "only the fleet's authority may replace its files")
-        import_files(enroller, operation.files, now=now)
+            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "only the fleet's authority may give this command")
+        if isinstance(operation, hub.InviteDevices):
+            return _invite(enroller, operation, now)
+        import_files(enroller, operation.files)
         return hub.HubReply()
     who = _operator(enroller, command, now)
     match operation:
-        case hub.InviteDevices():
-            return _invite(enroller, operation, who, now)
-        case hub.RevokeEnrollments(names=names):
-            return hub.HubReply(revocations=enroller.revoke(names, who=who, now=now) or b"")
-        case hub.MoveDevices(names=names, site=site):
-            site = _known_site(load_inventory(authority / INVENTORY), site)
-            return hub.HubReply(revocations=enroller.move(names, site, who=who, now=now) or b"")
+        case hub.FindDevices(names=names):
+            return _admissions(enroller.find(names))
+        case hub.LockOut(names=names):
+            return _admissions(enroller.lock_out(names, who=who, now=now))
+        case hub.Unlock(names=names):
+            return _admissions(enroller.unlock(names, who=who, now=now))
         case hub.ListEnrollments():
             devices = (
                 hub.EnrolledRow(
                     id=device.id,
                     site=device.site,
                     owner=device.owner,
-                    serial=latest.serial,
+                    serial=device.serial,
                     not_after=latest.not_after,
                     spent=device.spent_rounds,
                     revoked=device.revoked,
+                    locked_out=device.locked_out,
                 )
                 for device, latest in enroller.devices()
             )
@@ -68,10 +71,7 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
 
 def _operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: int) -> str:
     """Return the ID of the signer, who must be an unrevoked operator of the whole fleet."""
-    verifier = enroller.identity.verifier()
-    if (revocations := enroller.imported_revocations(now=now)) is not None:
-        verifier.revoke(revocations)
-    certificate = verifier.certificate(command.body.certificate, now=now)
+    certificate = enroller.decisions.read().verifier.certificate(command.body.certificate, now=now)
     if certificate.public_key != command.key:
         raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, f"the command was not signed by {certificate.id}")
     if certificate.role is not Role.OPERATOR or certificate.site != CLOUD_SITE:
@@ -79,31 +79,16 @@ def _operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: i
     return certificate.id
 
 
-def _invite(enroller: Enroller, wanted: hub.InviteDevices, who: str, now: int) -> hub.HubReply:
-    inventory = load_inventory(enroller.settings.authority / INVENTORY)
-    if wanted.device in {*inventory.members, *inventory.operators, *inventory.sites.values()}:
-        raise ConfigError(f"{wanted.device} already has an identity from the authority. Choose another ID")
-    site = _known_site(inventory, wanted.site)
-    made = enroller.create_token(
-        owner=wanted.owner or site,
-        site=site,
-        lifetime=wanted.lifetime,
-        device=wanted.device,
-        uses=wanted.uses,
-        spent=wanted.spent,
-        trust=(wanted.root, wanted.bundle),
-        who=who,
-        now=now,
+def _invite(enroller: Enroller, wanted: hub.InviteDevices, now: int) -> hub.HubReply:
+    trust = wanted.root, wanted.bundle
+    token = enroller.add_token(
+        wanted.grant, lifetime=wanted.lifetime, uses=wanted.uses, spent=wanted.spent, trust=trust, now=now
     )
-    return hub.HubReply(token=made.text, invitations=(_row(made.token, now),))
+    return hub.HubReply(invitations=(_row(token, now),))
 
 
-def _known_site(inventory: Inventory, name: str) -> str:
-    sites = sorted(inventory.sites.keys() - {CLOUD_SITE})
-    if name in sites or (not name and len(sites) == 1):
-        return name or sites[0]
-    problem = f"the site {name!r} has no gateway" if name else "--site is required unless the fleet has one site"
-    raise ConfigError(f"{problem}. Add a site with `fleetfed invite gateway`. Sites: {', '.join(sites) or 'none'}")
+def _admissions(devices: Iterable[Device]) -> hub.HubReply:
+    return hub.HubReply(admitted=tuple(device.admitted for device in devices))
 
 
 def _row(token: Token, now: int) -> hub.InvitationRow:

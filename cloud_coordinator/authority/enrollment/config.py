@@ -22,8 +22,7 @@ class BrokerFiles:
     """The ``[broker]`` table: the files that a broker needs after each revocation.
 
     Attributes:
-        out: The output directory. Its ``current/`` holds ca.pem, crl.pem, acl and revocations.bin, and is replaced
-            atomically.
+        out: The output directory. Its ``current/`` holds ca.pem, crl.pem and acl, and is replaced atomically.
         listed: Whether the access list names every enrolled device. If false, any device with an unrevoked certificate
             may publish under its own id.
         reload: The command that reloads the broker.

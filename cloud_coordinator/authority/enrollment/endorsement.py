@@ -11,7 +11,6 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from fleetfed.cloud_coordinator.authority.keys.external_ca import is_issued_by, read_certificates
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.keystore import tpm
-from fleetfed.shared.trust.enrollment import parse_token
 
 
 class EndorsedTpm:
@@ -38,7 +37,6 @@ class EndorsedTpm:
             )
         self._key = certificate.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
-    def bind(self, token: str) -> str:
-        """Return a token in a form that only this TPM can decrypt."""
-        owner, secret = parse_token(token)
-        return owner + tpm.TOKEN_MARK + base64.urlsafe_b64encode(tpm.wrap(secret, self._key, self._name)).decode()
+    def bind(self, secret: bytes) -> str:
+        """Return the token for an invitation's secret, in a form that only this TPM can decrypt."""
+        return tpm.TOKEN_MARK + base64.urlsafe_b64encode(tpm.wrap(secret, self._key, self._name)).decode()

@@ -1,4 +1,4 @@
-"""Issue certificates to devices in exchange for tokens. No sockets; the caller supplies the time.
+"""Issue certificates to the devices that the authority has admitted. No sockets; the caller supplies the time.
 
 A request is signed by the key that it is for, and verified before it is parsed. Every action is in the audit log.
 Rejections are only counted, because anybody can cause them.
@@ -6,20 +6,18 @@ Rejections are only counted, because anybody can cause them.
 
 from __future__ import annotations
 
-import os
-import re
 import ssl
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import asdict
 from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
+from fleetfed.cloud_coordinator.authority.enrollment.decisions import DecisionFiles
 from fleetfed.cloud_coordinator.authority.enrollment.store import (
     Device,
     EnrollmentStore,
@@ -35,38 +33,30 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     TlsAuthority,
     read_request,
 )
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog, Trimmed
+from fleetfed.shared.audit.log import AuditEntry, AuditLog
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
-from fleetfed.shared.trust import certificates, enrollment
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.trust import admission, certificates, enrollment
+from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import unreadable
-from fleetfed.shared.wire.enrollment import IMAGE_PREFIX, SPENT_ALL, TOKEN_SIZE, EnrollAnswer, EnrollRequest, Purpose
-from fleetfed.shared.wire.envelope import MessageKind, decode_message, key_id
-from fleetfed.shared.wire.limits import MAX_REVOKED
-from fleetfed.shared.wire.messages import Revocations
-from fleetfed.shared.wire.revocations import extension_of
-from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
+from fleetfed.shared.wire.enrollment import (
+    IMAGE_PREFIX,
+    SPENT_ALL,
+    AdmittedDevice,
+    EnrollAnswer,
+    EnrollRequest,
+    Grant,
+    Purpose,
+)
+from fleetfed.shared.wire.topics import CLOUD_SITE
 
-REVOCATIONS: Final = "revocations.bin"
 _ANSWERS_KEPT: Final = 30 * DAY
 """For this long, a device that lost an answer can repeat its request, and an expired token is listed."""
-DEVICE_PREFIX: Final = "d-"
-"""Prefix of the ids of enrolled devices, so that no token can be made for a gateway's id."""
-_LABEL_PREFIX: Final = "i-"
 _RENEWABLE: Final = 4
 """A certificate is not renewed before a quarter of its lifetime has passed."""
-
-
-@dataclass(frozen=True, slots=True)
-class NewToken:
-    """A new token: the secret text for the device, and its entry in the registry."""
-
-    text: str
-    token: Token
 
 
 def create_state(settings: EnrollConfig, *, now: int) -> None:
@@ -93,6 +83,7 @@ class Enroller:
 
     Attributes:
         server_ca: the CA certificate that the fleet's servers are verified with, PEM.
+        decisions: the authority's revocations and moves.
         rejected: rejected requests by reason, since the start.
         issued: certificates issued since the start.
 
@@ -123,7 +114,7 @@ class Enroller:
         if not register.stat().st_size:
             # SQLite takes an empty file for a new database.
             raise register_error(ValueError("it is empty"), register)
-        self._logged_serial = _last_logged_serial(settings.state / LOG, self.identity.certificate.serial * SERIALS)
+        self.decisions = DecisionFiles(settings.authority, self.identity)
         self._store = EnrollmentStore(register)
 
     def close(self) -> None:
@@ -133,75 +124,49 @@ class Enroller:
 
     # --- Tokens -------------------------------------------------------------------------------------------------------
 
-    def create_token(
+    def add_token(
         self,
+        grant: Grant,
         *,
-        owner: str,
-        site: str,
         lifetime: int,
         trust: tuple[bytes, bytes],
-        who: str,
         now: int,
-        device: str = "",
         uses: int = 1,
         spent: int | None = None,
-    ) -> NewToken:
-        """Create a token.
+    ) -> Token:
+        """Let devices enroll with an invitation.
 
         Args:
-            owner: person or organization responsible for the device.
-            site: site that the device belongs to.
+            grant: what the authority signed.
             lifetime: milliseconds until the token expires.
             trust: the root and the bundle that the device receives.
-            who: the operator, for the audit log.
             now: unix milliseconds.
-            device: id of the device; if empty, the id is derived from the device's key.
             uses: how many devices may enroll with it.
             spent: participations that the device's ledger begins with; None for all of them if the hardware is known.
 
         Raises:
-            ConfigError: an id is not allowed.
+            ConfigError: the device's id or the invitation's number is taken.
         """
-        try:
-            check_id(owner, "owner")
-            check_id(site, "site")
-            if device:
-                check_id(device)
-        except LocalProtocolError as error:
-            raise ConfigError(str(error)) from error
-        if site == CLOUD_SITE:
-            raise ConfigError(f"a device cannot belong to the site {CLOUD_SITE!r}; specify the site of its gateway")
-        if device and not device.startswith(DEVICE_PREFIX):
-            raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_PREFIX!r}")
-        if device and uses > 1:
-            raise ConfigError("--id names one device, so it cannot be combined with --count")
-        secret = os.urandom(TOKEN_SIZE)
-        token_hash = enrollment.token_hash(secret)
         token = Token(
-            hash=token_hash,
-            label=_LABEL_PREFIX + token_hash[:5].hex(),
-            owner=owner,
-            site=site,
-            device=device,
-            spent_rounds=spent,
-            created=now,
-            expires=now + lifetime,
-            trust=pin(*trust).hex(),
-            uses=uses,
+            **asdict(grant), spent_rounds=spent, created=now, expires=now + lifetime, trust=pin(*trust).hex(), uses=uses
         )
         with self._writing():
-            if device and self._store.device(id=device) is not None:
-                raise ConfigError(f"{device} has already been enrolled, and IDs are never reused")
+            if grant.device and self._store.device(id=grant.device) is not None:
+                raise ConfigError(f"{grant.device} has already been enrolled, and IDs are never reused")
+            if self._store.knows_invitation(grant.number):
+                raise ConfigError(f"the random label {token.label} is already in use. Repeat the command")
             self._store.add(token)
             self._store.put_fact(f"root {token.trust}", trust[0])
             self._store.put_fact(f"bundle {token.trust}", trust[1])
-            self._record(who, "token.create", now, token=token.label, owner=owner, site=site, uses=uses)
-        return NewToken(enrollment.format_token(owner, secret), token)
+            self._record(
+                "authority", "token.create", now, token=token.label, owner=token.owner, site=token.site, uses=uses
+            )
+        return token
 
     def tokens(self) -> list[Token]:
         """Return all tokens, latest first."""
         with self._lock:
-            return self._store.tokens()
+            return list(map(self.decisions.read().apply_to_token, self._store.tokens()))
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
@@ -242,19 +207,17 @@ class Enroller:
     def _enroll(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
         ask = request.body
         token = self._token(ask, now)
-        id_ = token.device or DEVICE_PREFIX + key_id(request.key).hex()[:20]
-        if self._store.device(public_key=request.key) is not None or self._store.knows_tls_key(tls_key):
+        admitted = admission.admit(token.grant, request.key, ask.endorsement)
+        if not self._is_admitted(admitted):
             raise RemoteProtocolError(
-                RejectReason.CLONED_KEY,
-                "this key has already been enrolled, and two devices cannot share a key; generate new keys",
+                RejectReason.BAD_TOKEN, f"invitation {token.label} did not sign this device's key"
             )
-        if self._store.device(id=id_) is not None:
-            raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{id_} is already enrolled; ask for a new invitation")
-        hardware = enrollment.hardware_hash(ask.owner, ask.hardware)
+        self._check_unique(admitted, tls_key)
+        hardware = enrollment.hardware_hash(token.owner, ask.hardware)
         # Boards from one image, without serial numbers, cannot be told apart.
         earlier = [] if token.uses > 1 and ask.hardware.startswith(IMAGE_PREFIX) else self._store.hardware(hardware)
-        for each in earlier:
-            if not each.revoked:
+        for each in map(self.decisions.read().apply, earlier):
+            if not each.is_excluded:
                 raise RemoteProtocolError(
                     RejectReason.CLONED_KEY,
                     f"this hardware is already enrolled as {each.id}. If this is another board from the same disk "
@@ -263,24 +226,34 @@ class Enroller:
                 )
         # A device that lost its keys may have lost its ledger too, so its spent budget is unknown.
         spent = token.spent_rounds if token.spent_rounds is not None else (SPENT_ALL if earlier else 0)
-        device = Device(
-            id=id_,
-            public_key=request.key,
-            tls_key=tls_key,
-            owner=token.owner,
-            site=token.site,
-            hardware=hardware,
-            spent_rounds=spent,
-            enrolled=now,
-        )
+        device = Device(**asdict(admitted), tls_key=tls_key, hardware=hardware, spent_rounds=spent, enrolled=now)
         self._store.add(device)
-        self._store.use_token(token.label)
+        self._store.use_token(token.number)
         return self._issue(device, request, key, {"token": token.label}, now, trust=token.trust)
 
+    def _is_admitted(self, device: AdmittedDevice) -> bool:
+        return admission.is_admitted(device, self._fleet, self.identity.authority_key)
+
+    def _check_unique(self, device: AdmittedDevice, tls_key: bytes) -> None:
+        if self._store.device(public_key=device.public_key) is not None or self._store.knows_tls_key(tls_key):
+            raise RemoteProtocolError(
+                RejectReason.CLONED_KEY,
+                "this key has already been enrolled, and two devices cannot share a key; generate new keys",
+            )
+        if self._store.device(id=device.id) is not None:
+            raise RemoteProtocolError(
+                RejectReason.CLONED_KEY, f"{device.id} is already enrolled; ask for a new invitation"
+            )
+        if self._store.device(serial=device.serial) is not None:
+            raise RemoteProtocolError(
+                RejectReason.CLONED_KEY, "this key has the serial number of another device; join again with new keys"
+            )
+
     def _token(self, ask: EnrollRequest, now: int) -> Token:
-        token = self._store.token(enrollment.token_hash(ask.token))
+        token = self._store.token(ask.invitation)
         if token is None:
             raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the invitation is unknown, or expired long ago")
+        token = self.decisions.read().apply_to_token(token)
         match token.state(now):
             case "revoked":
                 raise RemoteProtocolError(RejectReason.BAD_TOKEN, f"invitation {token.label} has been revoked")
@@ -290,32 +263,51 @@ class Enroller:
                 )
             case "expired":
                 raise RemoteProtocolError(RejectReason.EXPIRED, f"invitation {token.label} has expired")
-        if ask.owner != token.owner:
-            raise RemoteProtocolError(RejectReason.WRONG_OWNER, f"token {token.label} does not belong to {ask.owner}")
         return token
 
     def _renew(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
-        ask = request.body
-        device = self._store.device(public_key=request.key)
-        if device is None:
-            raise RemoteProtocolError(RejectReason.NOT_ENROLLED, "this key has no certificate; enroll with a token")
+        stored = self._store.device(public_key=request.key) or self._adopt(request, tls_key, now)
+        device = self.decisions.read().apply(stored)
         if device.revoked:
             raise RemoteProtocolError(RejectReason.REVOKED, f"{device.id} is revoked")
-        if ask.owner != device.owner:
-            raise RemoteProtocolError(RejectReason.WRONG_OWNER, f"{device.id} does not belong to {ask.owner}")
+        if device.locked_out:
+            raise RemoteProtocolError(RejectReason.REVOKED, f"an operator has locked {device.id} out")
         if tls_key != device.tls_key:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{device.id} is enrolled with a different TLS key")
         issued = self._store.certificates(device.id)
-        withdrawn = self._withdrawn()
-        if self._revoked_by_authority(now).intersection(each.serial for each in issued):
-            raise RemoteProtocolError(RejectReason.REVOKED, f"the authority has revoked {device.id}")
-        latest = issued[-1]
-        is_usable = latest.serial // SERIALS == self.identity.certificate.serial and latest.serial not in withdrawn
-        if is_usable and now < latest.not_before + (latest.not_after - latest.not_before) // _RENEWABLE:
+        if issued and self._is_fresh(issued[-1], device, now):
             # The device only checks in, lost the last answer, or has a wrong clock.
-            return self._answer(device, latest, request)
-        moved = enrollment.hardware_hash(ask.owner, ask.hardware) != device.hardware
-        return self._issue(device, request, key, {"hardware": "changed since enrollment"} if moved else {}, now)
+            return self._answer(device, issued[-1], request)
+        about = {}
+        if enrollment.hardware_hash(device.owner, request.body.hardware) != device.hardware:
+            about["hardware"] = "changed since enrollment"
+        if not issued:
+            about["registry"] = "restored from the device's certificate"
+        self._store.update_admission(device)
+        return self._issue(device, request, key, about, now)
+
+    def _is_fresh(self, issued: IssuedCertificate, device: Device, now: int) -> bool:
+        if issued.serial != device.serial or certificates.issuer(issued.encoded) != self.identity.key.id:
+            return False
+        return now < issued.not_before + (issued.not_after - issued.not_before) // _RENEWABLE
+
+    def _adopt(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: int) -> Device:
+        """Register a device that a lost or stolen registry had. A new hub therefore needs nothing from the old one.
+
+        An admission alone is not enough, because it would bypass its invitation's count and expiry.
+        """
+        encoded = request.body.certificate
+        issuer = self.decisions.read().issuers.get(certificates.issuer(encoded)) if encoded else None
+        if issuer is None:
+            raise RemoteProtocolError(RejectReason.NOT_ENROLLED, "this key has no certificate; join with an invitation")
+        admitted = admission.claimed_by(certificates.verify(encoded, issuer))
+        if admitted.public_key != request.key or not self._is_admitted(admitted):
+            raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this key")
+        self._check_unique(admitted, tls_key)
+        hardware = enrollment.hardware_hash(admitted.owner, request.body.hardware)
+        device = Device(**asdict(admitted), tls_key=tls_key, hardware=hardware, spent_rounds=0, enrolled=now)
+        self._store.add(device)
+        return device
 
     def _issue(
         self,
@@ -329,21 +321,9 @@ class Enroller:
     ) -> bytes:
         """Issue a certificate, log it and return the answer; needs an open transaction."""
         days = self.settings.days
-        # Serials of an earlier identity of this service lie below those of the current one.
-        base = self.identity.certificate.serial * SERIALS
-        logged = self._logged_serial if base < self._logged_serial < base + SERIALS - 1 else 0
         certificate = Certificate(
-            serial=max(base, self._store.last_serial(), logged) + 1,
-            role=Role.DEVICE,
-            fleet=self._fleet,
-            id=device.id,
-            site=device.site,
-            owner=device.owner,
-            not_before=now,
-            not_after=now + days * DAY,
-            public_key=device.public_key,
+            **asdict(device.admitted), role=Role.DEVICE, fleet=self._fleet, not_before=now, not_after=now + days * DAY
         )
-        assert base < certificate.serial < base + SERIALS
         encoded = certificates.issue(certificate, self.identity.key)
         tls_certificate = self._authority.issue(device.id, MemberRole.DEVICE, key, now=now, days=days)
         tls = tls_certificate.public_bytes(Encoding.DER)
@@ -358,7 +338,7 @@ class Enroller:
         )
         self._store.add(issued)
         answer = self._answer(device, issued, request, trust)
-        self._store.add_answer(request.digest, answer, issued.serial)
+        self._store.add_answer(request.digest, answer, now)
         entry = AuditEntry(
             who=device.id,
             what=f"device.{request.body.purpose}",
@@ -377,11 +357,8 @@ class Enroller:
         return ANSWER.close(
             EnrollAnswer(
                 request=request.digest,
-                fleet=self._fleet,
-                id=device.id,
-                site=device.site,
-                owner=device.owner,
                 authority=self.identity.authority_key,
+                issuer=self.identity.encoded_certificate,
                 certificate=issued.encoded,
                 tls_certificate=ssl.DER_cert_to_PEM_cert(issued.tls).encode(),
                 tls_authorities=self.server_ca,
@@ -395,113 +372,68 @@ class Enroller:
             self.identity.key,
         )
 
-    # --- Revocation ---------------------------------------------------------------------------------------------------
+    # --- Lockouts -----------------------------------------------------------------------------------------------------
 
-    def revoke(self, names: Sequence[str], *, who: str, now: int) -> bytes | None:
-        """Revoke devices and tokens, unless they are revoked already. Return the signed list; None if it is empty.
+    def lock_out(self, names: Sequence[str], *, who: str, now: int) -> list[Device]:
+        """Make the brokers and this service reject devices, and cancel invitations. Return the devices.
+
+        Rounds are not affected: only the authority revokes a device.
 
         Args:
-            names: ids or serial numbers, each for all certificates of a device, or labels of tokens.
+            names: ids or serial numbers of devices, and labels of invitations.
             who: the operator, for the audit log.
             now: unix milliseconds.
 
         Raises:
-            ConfigError: a name is unknown, or the list is full. Nothing has changed.
+            ConfigError: a name is unknown. Nothing has changed.
         """
         with self._writing():
-            labels = [name for name in names if self._store.revoke_token(name, now)]
-            named = self._named([name for name in names if name not in labels])
-            devices = [each for each in named if not each.revoked]
-            message = self._sign_list(devices, now)
+            numbers = {name: admission.number_of(name) for name in names}
+            known = {name: each for name, each in numbers.items() if each and self._store.knows_invitation(each)}
+            devices = self._named([name for name in numbers if name not in known])
             for each in devices:
-                self._store.revoke_device(each.id, now)
-                self._record(who, "device.revoke", now, id=each.id, owner=each.owner, site=each.site)
-            for label in labels:
+                if not each.locked_out:
+                    self._store.lock_out(each.id, now)
+                    self._record(who, "device.lock_out", now, id=each.id, owner=each.owner, site=each.site)
+            for label, number in known.items():
+                self._store.revoke_token(number, now)
                 self._record(who, "token.revoke", now, token=label)
-        return message
+        return devices
 
-    def move(self, names: Sequence[str], site: str, *, who: str, now: int) -> bytes | None:
-        """Assign devices to a site, and revoke their certificates for the old one. Otherwise as `revoke`.
+    def unlock(self, names: Sequence[str], *, who: str, now: int) -> list[Device]:
+        """Undo `lock_out` for devices, and return them.
 
-        A device that learns of the revocation asks for a renewal, which names the new site.
+        Raises:
+            ConfigError: a name is unknown, or the authority has revoked the device. Nothing has changed.
         """
         with self._writing():
-            named, excluded = self._named(names), self._revoked_by_authority(now)
-            for each in named:
-                if each.revoked or excluded.intersection(old.serial for old in self._store.certificates(each.id)):
-                    raise ConfigError(f"{each.id} is revoked, so it cannot move. Invite it again")
-            devices = [each for each in named if each.site != site]
-            message = self._sign_list(devices, now)
+            devices = self._named(names)
             for each in devices:
-                self._store.move_device(each.id, site)
-                self._record(who, "device.move", now, id=each.id, previous=each.site, site=site)
-        return message
+                if each.revoked:
+                    raise ConfigError(f"the authority has revoked {each.id}, which cannot be undone. Invite it again")
+            for each in devices:
+                if each.locked_out:
+                    self._store.lock_out(each.id, 0)
+                    self._record(who, "device.unlock", now, id=each.id, owner=each.owner, site=each.site)
+        return devices
+
+    def find(self, names: Sequence[str]) -> list[Device]:
+        """Return the devices with these ids or serial numbers; raise `ConfigError` if one is unknown."""
+        with self._lock:
+            return self._named(names)
 
     def _named(self, names: Sequence[str]) -> list[Device]:
-        found = {}
+        decisions, found = self.decisions.read(), []
         for name in names:
-            # A longer number is not a serial, and would overflow SQLite's integers.
-            id_ = self._store.device_of(int(name)) if name.isdecimal() and len(name) < 19 else name
-            device = self._store.device(id=id_) if id_ is not None else None
+            # A larger number would overflow SQLite's integers.
+            is_serial = name.isdecimal() and len(name) < 20 and int(name) < 2**63
+            device = self._store.device(serial=int(name)) if is_serial else self._store.device(id=name)
             if device is None:
                 raise ConfigError(
                     f"{name} is not enrolled at the hub; see `fleetfed members`. Other members need the key directory"
                 )
-            found[device.id] = device
-        return list(found.values())
-
-    def _withdrawn(self) -> set[int]:
-        """Return the serial numbers that this service has revoked, including those of moved devices."""
-        return set(map(int, (self._store.fact("withdrawn") or b"").split()))
-
-    def _revoked_by_authority(self, now: int) -> set[int]:
-        """Return the entries of the authority's list, except those that it copied from this service's."""
-        listed = self.imported_revocations(now=now)
-        return set() if listed is None else set(listed.serials) - self._withdrawn()
-
-    def imported_revocations(self, *, now: int) -> Revocations | None:
-        """Return the authority's revocation list; None if it has signed none.
-
-        Raises:
-            ConfigError: the list is not signed by the authority.
-        """
-        path = self.settings.authority / REVOCATIONS
-        if not path.exists():
-            return None
-        verifier = self.identity.verifier()
-        try:
-            verifier.restore(path.read_bytes(), now=now)
-        except RemoteProtocolError as error:
-            raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
-        return verifier.revocations
-
-    def revocations(self) -> bytes | None:
-        """Return the revocation list that was signed last."""
-        with self._lock:
-            return self._store.fact("revocations")
-
-    def _sign_list(self, devices: Sequence[Device], now: int) -> bytes | None:
-        """Add the valid certificates of these devices, and the authority's entries, to the signed list."""
-        issued = (each for device in devices for each in self._store.certificates(device.id))
-        new = self._withdrawn().union(each.serial for each in issued if each.not_after > now)
-        self._store.put_fact("withdrawn", " ".join(map(str, sorted(new))).encode())
-        own = self._store.fact("revocations")
-        last = None if own is None else _list_in(own)
-        known = [each for each in (self.imported_revocations(now=now), last) if each is not None]
-        serials = tuple(sorted({*new, *(serial for each in known for serial in each.serials)}))
-        latest = max((each.version for each in known), default=0)
-        if not serials or (last is not None and last.version == latest and last.serials == serials):
-            return own
-        if len(serials) > MAX_REVOKED:
-            raise ConfigError(
-                f"{len(serials)} serial numbers are revoked, but a revocation list holds at most {MAX_REVOKED}"
-            )
-        signer = self.identity.signer(sequence=lambda: self._count("sequence"), randomness=os.urandom)
-        needed = tuple(sorted({serial for each in known for serial in each.for_devices}.intersection(serials)))
-        body = Revocations(version=latest + 1, serials=serials, for_devices=needed)
-        message = signer.sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body)).encode()
-        self._store.put_fact("revocations", message)
-        return message
+            found.append(decisions.apply(device))
+        return found
 
     def _count(self, name: str, least: int = 1) -> int:
         stored = self._store.fact(name) or b""
@@ -512,7 +444,8 @@ class Enroller:
     def crl(self, *, now: int) -> bytes:
         """Return the TLS revocation list of enrolled devices, PEM."""
         with self._lock:
-            void = {each.id: each.revoked for each in self._store.devices() if each.revoked}
+            devices = map(self.decisions.read().apply, self._store.devices())
+            void = {each.id: each.locked_out or each.revoked for each in devices if each.is_excluded}
             # RFC 5280 section 3.3: an expired certificate may leave the list; its date is rejected anyway.
             revoked = [
                 RevokedCertificate(int(each.tls_serial, 16), void[each.device])
@@ -532,12 +465,13 @@ class Enroller:
         """Return all devices with their latest certificates, oldest first."""
         with self._lock:
             latest = {each.device: each for each in self._store.certificates()}
-            return [(device, latest[device.id]) for device in self._store.devices()]
+            devices = map(self.decisions.read().apply, self._store.devices())
+            return [(device, latest[device.id]) for device in devices]
 
     def revocations_version(self) -> int:
         """Return the version of the revocation list that was signed last; 0 for none."""
-        signed = self.revocations()
-        return 0 if signed is None else _list_in(signed).version
+        verifier = self.decisions.read().verifier
+        return verifier.revocations.version if verifier.has_list else 0
 
     def next_metadata(self, *, now: int) -> int:
         """Return a version for the service's next signed metadata, which follows the clock to survive a restore."""
@@ -549,9 +483,7 @@ class Enroller:
         with self._writing():
             self._store.forget_answers(now - _ANSWERS_KEPT)
             self._store.forget_tokens(now - _ANSWERS_KEPT)
-            if outdated := self._store.outdated_serials():
-                # The authority excludes a device by any of its serial numbers.
-                self._store.forget_certificates(outdated - self._revoked_by_authority(now))
+            self._store.forget_certificates()
 
     def check_audit_log(self, *, now: int) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""
@@ -568,25 +500,3 @@ class Enroller:
 
     def _record(self, who: str, what: str, now: int, **about: str | int) -> None:
         self._audit.append(AuditEntry(who=who, what=what, about=about), now=now)
-
-
-def _last_logged_serial(log: Path, base: int) -> int:
-    """Return the last serial number in the audit log, because a restored registry does not know the latest ones.
-
-    If `keep_audit` has deleted all enrollments, each deleted entry counts as one serial number above ``base``.
-    """
-    text = log.read_bytes() if log.exists() else b""
-    found = re.match(rb"\d+", text.rpartition(b'"serial":')[2])
-    return int(found[0]) if found else base + Trimmed.decode(text).entries
-
-
-def _list_in(message: bytes) -> Revocations:
-    """Decode a revocation list that this service signed.
-
-    Raises:
-        StorageError: it is corrupt.
-    """
-    try:
-        return decode_message(Revocations, message)[0]
-    except RemoteProtocolError as error:
-        raise register_error(error, Path("state/enroll.sqlite")) from error

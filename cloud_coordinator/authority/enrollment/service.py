@@ -7,7 +7,6 @@
     POST /v1/command   a sealed `HubCommand`               200 a `HubReply`
     GET  /v1/ca                                           200 the CA certificate that invitations pin
     GET  /v1/version                                      200 a text that changes with the brokers' files
-    GET  /v1/revocations   the signed list                200 application/octet-stream, 404 where there is none
     GET  /v1/health                                       200 {"ok": true}
 
 Errors are ``{"error": label, "detail": what to do}``, with a label of `RejectReason`.
@@ -46,7 +45,7 @@ from fleetfed.shared.trust.enrollment import COMMAND
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
-from fleetfed.shared.wire.hub import MAX_COMMAND, ImportAuthority, MoveDevices, RevokeEnrollments
+from fleetfed.shared.wire.hub import MAX_COMMAND, ImportAuthority, LockOut, Unlock
 
 _log = logging.getLogger(__name__)
 
@@ -118,9 +117,6 @@ class EnrollService(Service):
             return _rejection(RemoteProtocolError(RejectReason.OVERLOADED, "too many requests; wait a minute"))
         if request.method == "POST" and request.path in (*_PURPOSES, "/v1/command"):
             return await self._post(request, MAX_COMMAND if is_member else MAX_REQUEST)
-        is_list = (request.method, request.path) == ("GET", "/v1/revocations")
-        if is_list and (signed := await asyncio.to_thread(self.enroller.revocations)) is not None:
-            return web.Response(body=signed, content_type=_BINARY)
         return _error(HTTPStatus.NOT_FOUND, "unknown", "this path does not exist")
 
     async def _post(self, request: web.BaseRequest, limit: int) -> web.Response:
@@ -143,12 +139,14 @@ class EnrollService(Service):
         return web.Response(body=answer, content_type=_BINARY)
 
     async def _certify(self, body: bytes, purpose: Purpose) -> bytes:
+        issued = self.enroller.issued
         # The disk may be slow, and other requests must not wait for it.
         answer = await asyncio.to_thread(self.enroller.answer, body, now=self._clock(), purpose=purpose)
         if purpose is Purpose.ENROLL:
             _log.info("enrolled a device")
-            if self._settings.broker is not None and self._settings.broker.listed:
-                self._files_due.set()
+        # A renewal adds a device too, if this service replaces one whose registry is lost.
+        if self.enroller.issued != issued and self._settings.broker is not None and self._settings.broker.listed:
+            self._files_due.set()
         return answer
 
     async def _command(self, body: bytes) -> bytes:
@@ -159,10 +157,8 @@ class EnrollService(Service):
         except RemoteProtocolError as error:
             self.enroller.rejected[error.reason] += 1
             raise
-        if isinstance(command.body.operation, ImportAuthority | MoveDevices | RevokeEnrollments):
+        if isinstance(command.body.operation, ImportAuthority | LockOut | Unlock):
             self._files_due.set()
-        # A move changes only a list that names every device, and joined brokers have none.
-        if isinstance(command.body.operation, ImportAuthority | RevokeEnrollments):
             self._files_version = secrets.token_hex(8)
         return await asyncio.to_thread(codec.encode, reply)
 

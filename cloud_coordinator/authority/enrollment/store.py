@@ -7,7 +7,6 @@ request gets the stored answer. Several processes may use one registry; each wri
 from __future__ import annotations
 
 import dataclasses
-import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,50 +17,53 @@ from typing import Any, Final, TypeVar
 from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.system.database import WrongSchemaError, open_database, transaction
 from fleetfed.shared.system.fatal import database_error
+from fleetfed.shared.trust.admission import label_of
+from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.wire.enrollment import AdmittedDevice, Grant
 
-_VERSION: Final = 3
+_VERSION: Final = 4
 _SCHEMA: Final = """
 CREATE TABLE token (
-    hash BLOB PRIMARY KEY, label TEXT NOT NULL UNIQUE, owner TEXT NOT NULL, site TEXT NOT NULL, device TEXT NOT NULL,
-    spent_rounds INTEGER, created INTEGER NOT NULL, expires INTEGER NOT NULL,
+    number INTEGER PRIMARY KEY, key BLOB NOT NULL UNIQUE, owner TEXT NOT NULL, site TEXT NOT NULL, device TEXT NOT NULL,
+    signature BLOB NOT NULL, spent_rounds INTEGER, created INTEGER NOT NULL, expires INTEGER NOT NULL,
     trust TEXT NOT NULL, uses INTEGER NOT NULL, used INTEGER NOT NULL, revoked INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 CREATE TABLE device (
     id TEXT PRIMARY KEY, public_key BLOB NOT NULL UNIQUE, tls_key BLOB NOT NULL UNIQUE, owner TEXT NOT NULL,
-    site TEXT NOT NULL, hardware BLOB NOT NULL, spent_rounds INTEGER NOT NULL, enrolled INTEGER NOT NULL,
-    revoked INTEGER NOT NULL DEFAULT 0
+    site TEXT NOT NULL, serial INTEGER NOT NULL, admission BLOB NOT NULL, hardware BLOB NOT NULL,
+    spent_rounds INTEGER NOT NULL, enrolled INTEGER NOT NULL, locked_out INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 CREATE INDEX device_hardware ON device (hardware);
+CREATE INDEX device_serial ON device (serial);
 CREATE TABLE certificate (
-    serial INTEGER PRIMARY KEY, device TEXT NOT NULL REFERENCES device (id), not_before INTEGER NOT NULL,
-    not_after INTEGER NOT NULL, encoded BLOB NOT NULL, tls BLOB NOT NULL, tls_serial TEXT NOT NULL
+    number INTEGER PRIMARY KEY, serial INTEGER NOT NULL, device TEXT NOT NULL REFERENCES device (id),
+    not_before INTEGER NOT NULL, not_after INTEGER NOT NULL, encoded BLOB NOT NULL, tls BLOB NOT NULL,
+    tls_serial TEXT NOT NULL
 ) STRICT;
-CREATE INDEX certificate_device ON certificate (device, serial);
-CREATE TABLE answer (request BLOB PRIMARY KEY, answer BLOB NOT NULL, serial INTEGER NOT NULL) STRICT;
+CREATE INDEX certificate_device ON certificate (device, number);
+CREATE TABLE answer (request BLOB PRIMARY KEY, answer BLOB NOT NULL, created INTEGER NOT NULL) STRICT;
 CREATE TABLE fact (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT;
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Token:
-    """An invitation's token; its secret is not stored.
+    """An invitation for devices. The service knows only its public key.
 
     Attributes:
-        hash: hash of the secret.
-        label: name for people.
-        owner, site: owner and site of the device that it is for.
-        device: id of the device; if empty, the id is derived from the device's key.
+        number, key, owner, site, device, signature: as in its `Grant`.
         spent_rounds: participations that the ledger begins with; None if the known hardware decides.
         created, expires, revoked: unix milliseconds; 0 for never.
         trust: name of the facts with the root and the bundle that the invitation pins.
         uses, used: how many devices may use it, and how many have.
     """
 
-    hash: bytes
-    label: str
+    number: int
+    key: bytes
     owner: str
     site: str
     device: str
+    signature: bytes
     spent_rounds: int | None
     created: int
     expires: int
@@ -69,6 +71,23 @@ class Token:
     uses: int = 1
     used: int = 0
     revoked: int = 0
+
+    @property
+    def label(self) -> str:
+        """The invitation's name for people."""
+        return label_of(self.number)
+
+    @property
+    def grant(self) -> Grant:
+        """What the authority signed."""
+        return Grant(
+            number=self.number,
+            key=self.key,
+            site=self.site,
+            owner=self.owner,
+            device=self.device,
+            signature=self.signature,
+        )
 
     def state(self, now: int) -> str:
         """Return "revoked", "used", "expired" or "open"."""
@@ -79,17 +98,43 @@ class Token:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Device:
-    """An enrolled device; ``revoked`` is in unix milliseconds, 0 if it is not revoked."""
+    """An enrolled device. Times are unix milliseconds, and 0 for never.
+
+    Attributes:
+        id, public_key, owner, site, serial, admission: as in `AdmittedDevice`.
+        locked_out: when an operator locked it out.
+        revoked: not stored; `Decisions.apply` sets it from the authority's list.
+    """
 
     id: str
     public_key: bytes
     tls_key: bytes
     owner: str
     site: str
+    serial: int
+    admission: bytes
     hardware: bytes
     spent_rounds: int
     enrolled: int
-    revoked: int = 0
+    locked_out: int = 0
+    revoked: int = dataclasses.field(default=0, metadata={"stored": False})
+
+    @property
+    def is_excluded(self) -> bool:
+        """Whether brokers and the service reject the device."""
+        return bool(self.locked_out or self.revoked)
+
+    @property
+    def admitted(self) -> AdmittedDevice:
+        """What the authority admitted."""
+        return AdmittedDevice(
+            id=self.id,
+            site=self.site,
+            owner=self.owner,
+            serial=self.serial,
+            public_key=self.public_key,
+            admission=self.admission,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,9 +207,10 @@ class EnrollmentStore:
 
     def add(self, record: Token | Device | IssuedCertificate) -> None:
         """Store a new record."""
-        values = [getattr(record, field.name) for field in dataclasses.fields(record)]
+        names = _columns(type(record))
+        values = [getattr(record, name) for name in names]
         table, marks = _TABLES[type(record)], ", ".join("?" * len(values))
-        self._db.execute(f"INSERT INTO {table} ({_columns(type(record))}) VALUES ({marks})", values)  # noqa: S608
+        self._db.execute(f"INSERT INTO {table} ({', '.join(names)}) VALUES ({marks})", values)  # noqa: S608
 
     def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         try:
@@ -173,27 +219,33 @@ class EnrollmentStore:
             raise register_error(error, self._path) from error
 
     def _select(self, cls: type[R], rest: str, *values: object) -> list[R]:
-        rows = self._rows(f"SELECT {_columns(cls)} FROM {_TABLES[cls]} {rest}", *values)  # noqa: S608
-        names = [field.name for field in dataclasses.fields(cls)]
+        names = _columns(cls)
+        rows = self._rows(f"SELECT {', '.join(names)} FROM {_TABLES[cls]} {rest}", *values)  # noqa: S608
         return [cls(**dict(zip(names, row, strict=True))) for row in rows]
 
     # --- Tokens -------------------------------------------------------------------------------------------------------
 
-    def token(self, token_hash: bytes) -> Token | None:
-        """Return the token with this hash."""
-        return next(iter(self._select(Token, "WHERE hash = ?", token_hash)), None)
+    def token(self, key: bytes) -> Token | None:
+        """Return the token with this public key."""
+        return next(iter(self._select(Token, "WHERE key = ?", key)), None)
 
     def tokens(self) -> list[Token]:
         """Return all tokens, latest first."""
-        return self._select(Token, "ORDER BY created DESC, label")
+        return self._select(Token, "ORDER BY created DESC, number")
 
-    def use_token(self, label: str) -> None:
+    def knows_invitation(self, number: int) -> bool:
+        """Return whether a token or a device has this invitation number."""
+        serials = number * SERIALS, (number + 1) * SERIALS - 1
+        devices = self._rows("SELECT 1 FROM device WHERE serial BETWEEN ? AND ? LIMIT 1", *serials)
+        return bool(devices or self._select(Token, "WHERE number = ?", number))
+
+    def use_token(self, number: int) -> None:
         """Count one use of a token."""
-        self._db.execute("UPDATE token SET used = used + 1 WHERE label = ?", (label,))
+        self._db.execute("UPDATE token SET used = used + 1 WHERE number = ?", (number,))
 
-    def revoke_token(self, label: str, now: int) -> bool:
-        """Revoke a token; return whether there is one with this label."""
-        return self._db.execute("UPDATE token SET revoked = ? WHERE label = ?", (now, label)).rowcount == 1
+    def revoke_token(self, number: int, now: int) -> None:
+        """Let no more devices use a token."""
+        self._db.execute("UPDATE token SET revoked = ? WHERE number = ?", (now, number))
 
     def forget_tokens(self, before: int) -> None:
         """Delete tokens that expired before ``before``, and the trust metadata that only they needed."""
@@ -205,9 +257,12 @@ class EnrollmentStore:
 
     # --- Devices and certificates -------------------------------------------------------------------------------------
 
-    def device(self, *, id: str | None = None, public_key: bytes | None = None) -> Device | None:
-        """Return the device with this id or this key."""
-        return next(iter(self._select(Device, "WHERE id = ? OR public_key = ?", id, public_key)), None)
+    def device(
+        self, *, id: str | None = None, public_key: bytes | None = None, serial: int | None = None
+    ) -> Device | None:
+        """Return a device with this id, this key or this serial number."""
+        found = self._select(Device, "WHERE id = ? OR public_key = ? OR serial = ?", id, public_key, serial)
+        return found[0] if found else None
 
     def knows_tls_key(self, tls_key: bytes) -> bool:
         """Return whether a device uses, or ever used, this TLS key."""
@@ -221,46 +276,31 @@ class EnrollmentStore:
         """Return all devices, oldest first."""
         return self._select(Device, "ORDER BY enrolled, id")
 
-    def revoke_device(self, id: str, now: int) -> None:
-        """Mark a device as revoked."""
-        self._db.execute("UPDATE device SET revoked = ? WHERE id = ? AND revoked = 0", (now, id))
+    def lock_out(self, id: str, at: int) -> None:
+        """Record when a device was locked out; 0 undoes that."""
+        self._db.execute("UPDATE device SET locked_out = ? WHERE id = ?", (at, id))
 
-    def move_device(self, id: str, site: str) -> None:
-        """Change a device's site."""
-        self._db.execute("UPDATE device SET site = ? WHERE id = ?", (site, id))
+    def update_admission(self, device: Device) -> None:
+        """Store a device's current site, serial number and admission."""
+        values = device.site, device.serial, device.admission, device.id
+        self._db.execute("UPDATE device SET site = ?, serial = ?, admission = ? WHERE id = ?", values)
 
     def certificates(self, device: str | None = None) -> list[IssuedCertificate]:
         """Return all certificates, or those of one device, oldest first."""
         if device is None:
-            return self._select(IssuedCertificate, "ORDER BY serial")
-        return self._select(IssuedCertificate, "WHERE device = ? ORDER BY serial", device)
+            return self._select(IssuedCertificate, "ORDER BY number")
+        return self._select(IssuedCertificate, "WHERE device = ? ORDER BY number", device)
 
-    def device_of(self, serial: int) -> str | None:
-        """Return the id of the device that got this serial number."""
-        rows = self._rows("SELECT device FROM certificate WHERE serial = ?", serial)
-        return str(rows[0][0]) if rows else None
-
-    def outdated_serials(self) -> set[int]:
-        """Return the serial numbers of certificates that had expired before two later ones were issued.
+    def forget_certificates(self) -> None:
+        """Delete the certificates that had expired before two later ones were issued.
 
         One renewal under a wrong clock therefore cannot erase a valid certificate, which may yet be revoked.
         """
-        rows = self._rows(
-            "SELECT old.serial FROM certificate old JOIN certificate new USING (device) "
-            "WHERE new.serial > old.serial AND new.not_before > old.not_after GROUP BY old.serial HAVING count(*) > 1"
+        self._db.execute(
+            "DELETE FROM certificate WHERE number IN ("
+            "SELECT old.number FROM certificate old JOIN certificate new USING (device) "
+            "WHERE new.number > old.number AND new.not_before > old.not_after GROUP BY old.number HAVING count(*) > 1)"
         )
-        return {int(serial) for (serial,) in rows}
-
-    def forget_certificates(self, serials: set[int]) -> None:
-        """Delete certificates, and the answers that contain them."""
-        listed = (json.dumps(list(serials)),)
-        self._db.execute("DELETE FROM answer WHERE serial IN (SELECT value FROM json_each(?))", listed)
-        self._db.execute("DELETE FROM certificate WHERE serial IN (SELECT value FROM json_each(?))", listed)
-
-    def last_serial(self) -> int:
-        """Return the highest serial number issued; 0 for none."""
-        ((serial,),) = self._rows("SELECT max(serial) FROM certificate")
-        return int(serial or 0)
 
     # --- Answers and facts --------------------------------------------------------------------------------------------
 
@@ -269,15 +309,13 @@ class EnrollmentStore:
         rows = self._rows("SELECT answer FROM answer WHERE request = ?", request)
         return bytes(rows[0][0]) if rows else None
 
-    def add_answer(self, request: bytes, answer: bytes, serial: int) -> None:
+    def add_answer(self, request: bytes, answer: bytes, now: int) -> None:
         """Store the answer to a request."""
-        self._db.execute("INSERT INTO answer (request, answer, serial) VALUES (?, ?, ?)", (request, answer, serial))
+        self._db.execute("INSERT INTO answer (request, answer, created) VALUES (?, ?, ?)", (request, answer, now))
 
     def forget_answers(self, before: int) -> None:
-        """Delete answers whose certificates were issued before ``before``."""
-        self._db.execute(
-            "DELETE FROM answer WHERE serial IN (SELECT serial FROM certificate WHERE not_before < ?)", (before,)
-        )
+        """Delete answers that were given before ``before``."""
+        self._db.execute("DELETE FROM answer WHERE created < ?", (before,))
 
     def fact(self, name: str) -> bytes | None:
         """Return the value stored under ``name``."""
@@ -289,5 +327,5 @@ class EnrollmentStore:
         self._db.execute("INSERT OR REPLACE INTO fact (name, value) VALUES (?, ?)", (name, value))
 
 
-def _columns(cls: type[Token | Device | IssuedCertificate]) -> str:
-    return ", ".join(field.name for field in dataclasses.fields(cls))
+def _columns(cls: type[Token | Device | IssuedCertificate]) -> list[str]:
+    return [field.name for field in dataclasses.fields(cls) if field.metadata.get("stored", True)]

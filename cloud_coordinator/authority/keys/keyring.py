@@ -7,7 +7,8 @@
       fleet.toml        fleet name and authority public key (hex); public
       members.json      every certificate ever issued
       network.toml      the addresses of the hub and the brokers
-      audit.jsonl       who extended which certificate
+      audit.jsonl       who invited or moved devices, and who extended which certificate
+      moves.bin         the admissions of moved devices, see `fleetfed.cloud_coordinator.authority.keys.admissions`
       enrollers/        certificates of the enrollment services, whose own certificates count for devices
       coordinators/     certificates of the coordinators, whose keys trust metadata names
       trust/            the owners' part of the trust metadata, see `fleetfed.cloud_coordinator.authority.keys.owners`
@@ -24,7 +25,7 @@ from __future__ import annotations
 import json
 import os
 import tomllib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -40,7 +41,7 @@ from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtoc
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import certificates, enrollment
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
+from fleetfed.shared.trust.certificates import SERIALS, Certificate, RevokedSerials, Role
 from fleetfed.shared.trust.expiry import LIFELONG_DAYS, Expiry, is_limited
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -48,7 +49,9 @@ from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire.codec import written_fields
+from fleetfed.shared.wire.enrollment import MAX_INVITATION
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
+from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
@@ -372,8 +375,7 @@ class Keyring:
                 extended[old.serial] = replace(old, not_before=now, not_after=until)
             authorities = Pki.open(self.directory / "tls")
             abouts = ({"id": each.id, "until": format_time(each.not_after)} for each in extended.values())
-            log = AuditLog(self.directory, self._authority, (self.directory / "authority.bin").read_bytes())
-            log.append(*(AuditEntry(who=current_user(), what="keys.extend", about=each) for each in abouts), now=now)
+            self._audit("keys.extend", abouts, now)
             self._write([extended.get(member.serial, member) for member in self.members])
             for member in extended.values():
                 directory, lifetime = self.identity_directory(member.id), (member.not_after - now) // DAY
@@ -385,6 +387,15 @@ class Keyring:
                 if member.public_key:
                     write_atomic(directory / CERTIFICATE_FILE, self._certify(member)[1])
         return tuple(extended.values())
+
+    def audit(self, what: str, abouts: Iterable[dict[str, str]], *, now: int) -> None:
+        """Add one entry per item of ``abouts`` to the key directory's audit log."""
+        with self._locked():
+            self._audit(what, abouts, now)
+
+    def _audit(self, what: str, abouts: Iterable[dict[str, str]], now: int) -> None:
+        log = AuditLog(self.directory, self._authority, (self.directory / "authority.bin").read_bytes())
+        log.append(*(AuditEntry(who=current_user(), what=what, about=dict(each)) for each in abouts), now=now)
 
     def expiries(self) -> list[Expiry]:
         """Return when limited certificates and external CAs expire, earliest first.
@@ -431,12 +442,13 @@ class Keyring:
 
         Args:
             names: ids, for all certificates of a member, or serial numbers; empty to only take over the entries of
-                ``active``. An enrolled device's serial number is added to the signed list only.
+                ``active``. The serial number of an enrolled device or an invitation enters only the signed list.
             now: unix milliseconds.
-            active: the list that the fleet uses now, if it is another one; its entries are kept.
+            active: the authority's list that the fleet uses now. Its entries are kept, because this directory may have
+                been restored from a backup.
 
         Raises:
-            ConfigError: a name is unknown.
+            ConfigError: a name is unknown, or the list is full.
             StorageError: the registry is corrupt.
         """
         self._authority.unlock()
@@ -444,9 +456,8 @@ class Keyring:
             members, authorities = self.members, Pki.open(self.directory / "tls")
             # A crash between registry and lists may have left the lists outdated.
             self._revocation_lists(members, authorities, now=now, active=active)
-            # A service that has lost its registry cannot revoke these devices itself.
-            services = {member.serial for member in members if member.role is MemberRole.ENROLLER}
-            enrolled = {name: int(name) for name in names if name.isdecimal() and int(name) // SERIALS in services}
+            numbers = {name: int(name) for name in names if name.isdecimal() and len(name) < 20}
+            enrolled = {name: each for name, each in numbers.items() if 1 <= each // SERIALS <= MAX_INVITATION}
             named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
             for member in members:
                 for name in (member.id, str(member.serial)):
@@ -474,6 +485,11 @@ class Keyring:
             return (self.directory / "revocations.bin").read_bytes()
         except FileNotFoundError:
             return None
+
+    def revoked(self) -> RevokedSerials:
+        """Return the serial numbers that the current list revokes. The errors are those of `revoke`."""
+        listed = self._listed()
+        return RevokedSerials(listed.serials if listed else ())
 
     def _listed(self) -> Revocations | None:
         """Return the signed list on disk."""
@@ -505,12 +521,20 @@ class Keyring:
             authorities.write_crl(now=now)
         known = [each for each in (self._listed(), active) if each is not None]
         # An expired certificate needs no entry, and a broker has no fleet certificate to revoke. Other entries of the
-        # list are kept: a device of an enrollment service, or a member that this registry has lost.
+        # list are kept: an enrolled device, an invitation, or a member that this registry has lost.
         own = {m.serial for m in void if m.role.certified is not None and m.not_after > now}
         expired = {m.serial for m in members if m.not_after <= now}
         listed = {serial for each in known for serial in each.serials}.union(more) - expired
-        serials = tuple(sorted(own | listed))
-        # Enrollment services certify devices alone. A serial number that this registry has lost may be a gateway's.
+        # The entry of an invitation replaces those of its devices.
+        invitations = {serial for serial in listed if serial >= SERIALS and not serial % SERIALS}
+        covered = RevokedSerials(invitations)
+        serials = tuple(sorted(own | invitations | {serial for serial in listed if serial not in covered}))
+        if len(serials) > MAX_REVOKED:
+            raise ConfigError(
+                f"{len(serials)} serial numbers are revoked, but a revocation list holds at most {MAX_REVOKED}. "
+                "Revoke whole invitations with `fleetfed revoke --with-devices`"
+            )
+        # Invitations admit devices alone. A serial number that this registry has lost may be a gateway's.
         devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
         needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
         latest = max(known, key=lambda each: each.version, default=Revocations(version=1))

@@ -15,10 +15,8 @@ from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import RevocationSummary, TrustStatus
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
-from fleetfed.shared.trust.verifier import MAX_VERSION_STEP, Verifier
+from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Revocations
 
 
@@ -41,10 +39,10 @@ class KeyCommands:
     def revoke(self, command: PublishRevocations) -> Callable[[], RevocationSummary]:
         """Activate a signed revocation list."""
         self._check_retained("the revocation list", len(command.revocations))
-        revocations, by = open_revocations(command.revocations, self.verifier, now=self.clock())
+        revocations = open_revocations(command.revocations, self.verifier, now=self.clock())
 
         def apply() -> RevocationSummary:
-            self.membership.revoke(command.revocations, revocations, by=by)
+            self.membership.revoke(command.revocations, revocations)
             return RevocationSummary(version=revocations.version, revoked=len(revocations.serials))
 
         return apply
@@ -79,17 +77,14 @@ class KeyCommands:
             )
 
 
-def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[Revocations, Certificate]:
-    """Verify a revocation list; return it with its signer's certificate.
-
-    There is one list, which the authority and the enrollment services sign in turn. A service may only add devices that
-    it or an earlier service enrolled: it can neither remove an entry nor revoke a gateway.
+def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> Revocations:
+    """Verify a revocation list, and return it.
 
     Raises:
-        CommandError: The signer or an entry is not allowed, or the list is older than the current one.
+        CommandError: The authority did not sign it, or it is older than the current one.
     """
     try:
-        revocations, _, by = verifier.open(message, Revocations, kind=MessageKind.REVOCATIONS, now=now)
+        revocations = verifier.open_revocations(message, now=now)
     except RemoteProtocolError as error:
         raise CommandError(
             "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed revoke`."
@@ -102,22 +97,4 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
             f"revocation list {revocations.version} is not newer than the current list (version {current.version}). "
             "Run `fleetfed revoke` without arguments, with the latest copy of the key directory.",
         )
-    if by.role is Role.ENROLLER:
-        if revocations.version - current.version > MAX_VERSION_STEP:
-            raise CommandError(
-                "too_far",
-                f"revocation list {revocations.version} is too far ahead of the current list (version "
-                f"{current.version})",
-            )
-        before, after = set(current.serials), set(revocations.serials)
-        if missing := before - after:
-            raise CommandError(
-                "unrevokes",
-                f"the new revocation list omits {len(missing)} of the revoked serial numbers. "
-                "Run `fleetfed revoke` without arguments, on the machine with the key directory.",
-            )
-        if any(not 0 < serial // SERIALS <= by.serial for serial in after - before):
-            raise CommandError(
-                "not_its_devices", f"{by.id} may revoke only the devices that it or an earlier service enrolled"
-            )
-    return revocations, by
+    return revocations

@@ -13,7 +13,6 @@ from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.publishing.lag import Lag
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire.messages import Revocations
 
 _log = logging.getLogger(__name__)
@@ -47,9 +46,9 @@ class Membership:
             self.executor.handle(summary)
         self.status.publish_soon()
 
-    def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
+    def revoke(self, message: bytes, revocations: Revocations) -> None:
         """Activate a verified revocation list, store and publish it, and remove its members from this task."""
-        self.shared.revoke(message, revocations, by=by)
+        self.shared.revoke(message, revocations)
         self.apply_revocations()
 
     def apply_revocations(self) -> None:
@@ -58,5 +57,5 @@ class Membership:
         self._revoked = after
         if after - before:
             self.executor.handle(events.CertificatesRevoked(len(after - before)))
-        if self.fleet.revoke(after):
+        if self.fleet.revoke(self.shared.verifier.revoked):
             self.update()

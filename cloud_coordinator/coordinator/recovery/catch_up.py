@@ -34,7 +34,7 @@ from fleetfed.shared.node.member_limits import MemberLimits
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.blobs import is_chunk, part_count
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
-from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, Revocations, RoundEnd, Status
+from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, RoundEnd, Status
 from fleetfed.shared.wire.topics import (
     BlobTopic,
     Broadcast,
@@ -189,10 +189,10 @@ class CatchUp:
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:
                 verifier, now = self.context.verifier, self.context.clock()
-                revocations, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
+                revocations = verifier.open_revocations(payload, now=now)
                 if not verifier.has_list or revocations.version > verifier.revocations.version:
                     with self.context.outbox.transaction():
-                        self.membership.revoke(payload, revocations, by=by)
+                        self.membership.revoke(payload, revocations)
                     self._note(f"took the fleet's newer revocation list {revocations.version}")
             case Broadcast.PLAN if (header := parse_header(payload).fields).round > self.machine.last_round:
                 is_plan = header.kind is MessageKind.PLAN

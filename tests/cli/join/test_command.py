@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import io
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
 
+from fleetfed.cloud_coordinator.authority.keys import admissions
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import config as device_config
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.shared import config
@@ -52,13 +55,14 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     used, revoked, good = hub.invite(), hub.run("invite device"), parse_invitation(hub.invite())
     hub.run(f"join {used} --dir first")
     hub.run(f"revoke {revoked['label']}")
-    old = hub.enroller.create_token(owner="o", site="main", lifetime=1, trust=(b"", b""), who="a", now=unix_ms() - DAY)
+    secret, grant = admissions.invite(Keyring.load(Path("keys")), now=unix_ms())
+    hub.enroller.add_token(grant, lifetime=1, trust=(b"", b""), now=unix_ms() - DAY)
     server = parse_invitation(Path("hub.invitation").read_text())
     escaping = replace(server.services[0], files={"../../x": b""})
     for text, words in {
         used: "is used up (1 of 1)",
         revoked["invitation"]: "has been revoked",
-        replace(good, token=old.text).to_text(): "has expired",
+        replace(good, token=base64.urlsafe_b64encode(secret).decode()).to_text(): "has expired",
         good.to_text()[:-9]: "truncated",
         "ff1.": "truncated",
         "hub": "neither a file nor an invitation",

@@ -74,9 +74,9 @@ def test_enrollment_response_for_another_device_is_rejected(enrollment: Enrollme
 @pytest.mark.parametrize(
     "changes",
     [
-        {"id": "d-other"},
-        {"site": "south"},
-        {"fleet": "other"},
+        {"authority": bytes(32)},
+        {"issuer": b"no certificate"},
+        {"certificate": b"no certificate"},
         {"tls_certificate": b"no certificate"},
     ],
 )

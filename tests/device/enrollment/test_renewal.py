@@ -137,7 +137,7 @@ def test_device_with_a_stale_clock_asks_once_per_doubt_and_the_service_decides(e
 
 def test_device_learns_of_its_move_within_a_day_without_a_gateway(enrollment: EnrollmentHarness) -> None:
     name, done = enrollment.enroll("d1", url=URL).certificate.id, list[CertificateRenewed]()
-    enrollment.enroller.move([name], "south", who="alice", now=NOW)
+    enrollment.move(name, "south")
     each = renewal(enrollment, Clock(), done)
     each.step()
     assert not done

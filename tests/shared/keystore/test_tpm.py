@@ -14,7 +14,6 @@ from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import wait_until
 
 from fleetfed.device.cli import main
-from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import signature_is_good
@@ -78,7 +77,8 @@ def test_token_and_key_work_only_with_their_own_tpm(
 def test_a_sealed_key_stays_sealed_after_a_renewal(hub: JoinedHub, use: Callable[[str], None]) -> None:
     use("own")
     hub.run(f"join {hub.invite('--id d-1')} --dir d --tpm")
-    hub.enroller.move(["d-1"], "south", who="alice", now=unix_ms())
+    hub.run("invite gateway --site south")
+    hub.run("move d-1 --site south", 1)
     assert main(["renew", "--identity", "d/device/identity", "--force"]) == 0
     assert Identity.load(Path("d/device/identity")).certificate.site == "south"
     assert Path("d/device/identity/signing.key").read_text().split()[1] == "tpm"

@@ -245,7 +245,7 @@ def revocations(role: Role = Role.AUTHORITY, *, now: int = NOW) -> SignedMessage
 
 def test_header_only_revocation_list_is_accepted_only_in_short_mode() -> None:
     verifier, message = Verifier("fleet", AUTHORITY.public), revocations()
-    assert verifier.open_revocations(message.encode(), now=NOW, short=True)[0] == LIST
+    assert verifier.open_revocations(message.encode(), now=NOW, short=True) == LIST
     for read in (verifier.open_revocations, verifier.restore):
         with pytest.raises(RemoteProtocolError):
             read(message.header.encode(), now=NOW)
@@ -255,11 +255,21 @@ def test_header_only_revocation_list_is_accepted_only_in_short_mode() -> None:
 
 
 @pytest.mark.parametrize(("issued", "now"), [(NOW, NOW + 2 * YEAR), (0, NOW)])
-def test_stored_enroller_revocations_are_verified_at_issue_time_and_merged(issued: int, now: int) -> None:
+def test_stored_revocations_are_verified_at_their_issue_time(issued: int, now: int) -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
-    verifier.revoke(Revocations(version=1, serials=(3, 4), for_devices=(3,)))
-    verifier.restore(revocations(Role.ENROLLER, now=issued).encode(), now=now)
-    assert verifier.revocations == Revocations(version=2, serials=(3, 4, 8, 9), for_devices=(3, 9))
+    verifier.restore(revocations(now=issued).encode(), now=now)
+    assert verifier.revocations == LIST
+
+
+@pytest.mark.parametrize("role", [role for role in Role if role is not Role.AUTHORITY])
+@pytest.mark.parametrize("short", [False, True])
+def test_only_the_authority_signs_a_received_or_stored_revocation_list(role: Role, short: bool) -> None:
+    verifier, message = Verifier("fleet", AUTHORITY.public), revocations(role)
+    for read in (verifier.open_revocations, verifier.restore):
+        with pytest.raises(RemoteProtocolError) as caught:
+            read(message.header.encode() if short else message.encode(), now=NOW, short=short)
+        assert caught.value.reason is RejectReason.WRONG_ROLE
+    assert not verifier.has_list
 
 
 def test_a_snapshot_can_be_pickled_and_does_not_follow_later_changes() -> None:
@@ -286,7 +296,7 @@ def test_a_message_is_valid_in_one_task_and_a_revocation_in_all() -> None:
     signed = signer(identity("authority", role=Role.AUTHORITY, serial=1)).sign(
         MessageKind.REVOCATIONS, revocations, now=NOW
     )
-    assert named.open_revocations(signed.encode(), now=NOW)[0] == revocations
+    assert named.open_revocations(signed.encode(), now=NOW) == revocations
     default.revoke(revocations)
     assert rejected(decline(camera), verifier=named) is RejectReason.REVOKED
     assert default.snapshot().followers == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import dataclasses
 import os
@@ -15,17 +16,20 @@ import pytest
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig, EnrollmentLimits, load
-from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller, NewToken, create_state
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller, create_state
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
+from fleetfed.cloud_coordinator.authority.enrollment.store import Token
+from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, update_trust
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.shared.audit.log import LOG, AuditEntry, read_log
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust import admission
 from fleetfed.shared.trust.enrollment import REQUEST
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import Invitation, pin
@@ -49,6 +53,14 @@ def create_service(keyring: Keyring, name: str, directory: Path) -> None:
     (directory / "enroll.toml").write_text('identity = "identity"\nstate = "state"\nauthority = "authority"\n')
     import_authority(keyring, directory)
     create_state(load(directory), now=unix_ms())
+
+
+@dataclasses.dataclass(frozen=True)
+class NewToken:
+    """An invitation's secret as a device gets it, and its entry in the registry."""
+
+    text: str
+    token: Token
 
 
 class EnrollmentHarness:
@@ -81,10 +93,14 @@ class EnrollmentHarness:
         self.enroller.close()
         self.enroller = Enroller(self.settings)
 
-    def new_token(self, *, owner: str = "ward-3", now: int = NOW, **settings: Any) -> NewToken:
-        """Create a token as the operator alice."""
-        own, settings = self.enroller.identity, {"site": "north", "lifetime": DAY, **settings}
-        return self.enroller.create_token(owner=owner, trust=(own.root, own.bundle), who="alice", now=now, **settings)
+    def new_token(
+        self, *, owner: str = "ward-3", site: str = "north", device: str = "", now: int = NOW, **settings: Any
+    ) -> NewToken:
+        """Let the authority invite devices, and give the service its grant."""
+        secret, grant = admissions.invite(self.keyring, site=site, owner=owner, device=device, now=now)
+        own, settings = self.enroller.identity, {"lifetime": DAY, **settings}
+        token = self.enroller.add_token(grant, trust=(own.root, own.bundle), now=now, **settings)
+        return NewToken(base64.urlsafe_b64encode(secret).decode(), token)
 
     def token(self, **settings: Any) -> str:
         """Return the text of a `new_token`."""
@@ -95,9 +111,34 @@ class EnrollmentHarness:
         ca, root = pin(self.enroller.server_ca), pin(self.keyring.authority_key, self.enroller.identity.root)
         return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, hub=url, token=self.token(), root=root).to_text()
 
-    def revoke(self, names: list[str], *, now: int = NOW) -> bytes | None:
-        """Revoke devices or tokens as the operator alice."""
-        return self.enroller.revoke(names, who="alice", now=now)
+    def lock_out(self, names: list[str], *, now: int = NOW) -> None:
+        """Lock devices out, or cancel invitations, as the operator alice."""
+        self.enroller.lock_out(names, who="alice", now=now)
+
+    def revoke(self, names: list[str], *, now: int = NOW) -> bytes:
+        """Revoke devices as the authority, update the service, and return the signed list."""
+        devices = [each.admitted for each in self.enroller.find(names)]
+        self.keyring.revoke([str(serial) for serial in admissions.serials_of(self.keyring, devices)], now=now)
+        self.import_authority()
+        return self.keyring.revocations() or b""
+
+    def move(self, name: str, site: str) -> None:
+        """Move a device as the authority, adding the site if it is new, and update the service."""
+        if all(each.site != site for each in self.keyring.members):
+            self.keyring.issue([NewMember(id=f"g-{site}", role=MemberRole.GATEWAY, site=site)], now=NOW)
+        admissions.move(self.keyring, [each.admitted for each in self.enroller.find([name])], site, now=NOW)
+        self.import_authority()
+
+    def replace_hub(self) -> None:
+        """Revoke the service, and start a successor that has nothing from it."""
+        successor = NewMember(id="enroller-2", role=MemberRole.ENROLLER, hosts=("localhost",))
+        issued = self.keyring.issue([successor], now=NOW)
+        self.keyring.revoke(["enroller"], now=NOW)
+        update_trust(self.keyring, issued, now=NOW)
+        self.enroller.close()
+        shutil.rmtree(self.directory)
+        create_service(self.keyring, successor.id, self.directory)
+        self.enroller = Enroller(self.settings)
 
     def import_authority(self) -> None:
         """Update the service's copy of the authority's files."""
@@ -131,7 +172,7 @@ class EnrollmentHarness:
 
     def snapshot(self) -> object:
         """Return all state that a rejected request must not change."""
-        return self.enroller.tokens(), self.enroller.devices(), self.logged(), self.enroller.revocations()
+        return self.enroller.tokens(), self.enroller.devices(), self.logged()
 
     def logged(self, *, tokens: bool = False) -> list[AuditEntry]:
         """Return the verified entries of the audit log, by default without those about tokens."""
@@ -140,9 +181,11 @@ class EnrollmentHarness:
         return [entry for entry in report.entries[1:] if tokens or not entry.what.startswith("token.")]
 
     def verifier(self) -> Verifier:
-        """Return a verifier that trusts the fleet's authority, and the service for devices."""
+        """Return a verifier that trusts the fleet's authority and the service, and has the current revocations."""
         verifier = Verifier("demo", self.keyring.authority_key)
         verifier.trust(self.keyring.authorities())
+        if signed := self.keyring.revocations():
+            verifier.restore(signed, now=NOW)
         return verifier
 
 
@@ -155,14 +198,19 @@ def enrollment(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[E
     made.enroller.close()
 
 
-def sealed(key: SigningKey, token: bytes, *, purpose: Purpose = Purpose.ENROLL, **changes: object) -> bytes:
-    """Return a signed request with these fields, which may be wrong."""
+def invitation_key(token: str) -> SigningKey:
+    """Return the private key of the invitation with this token."""
+    return admission.invitation_key(base64.urlsafe_b64decode(token))
+
+
+def sealed(key: SigningKey, token: str, *, purpose: Purpose = Purpose.ENROLL, **changes: object) -> bytes:
+    """Return a signed request with these fields, which may be wrong. An empty token is that of no invitation."""
     values = {
         "purpose": purpose,
-        "owner": "ward-3",
         "hardware": "SN-1",
         "tls_request": csr.request(os.urandom(32), "d"),
-        "token": token,
+        "invitation": invitation_key(token).public,
+        "endorsement": admission.endorse(invitation_key(token), key.public),
         "nonce": os.urandom(16),
         "issued_at": NOW,
         **changes,

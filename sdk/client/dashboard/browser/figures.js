@@ -62,7 +62,8 @@ function privacyFigure() {
   const readers = {
     secure: [
       "Only sums",
-      "unless gateway and coordinator collude or share an administrator; only differential privacy bounds what several rounds reveal",
+      "unless gateway and coordinator collude or share an administrator, or a holder of the key directory or an open invitation adds false devices; " +
+        "only differential privacy bounds what two sums reveal that differ by one device",
     ],
     plain: ["Every update", "to its gateway: plain rounds, without noise"],
   };

@@ -7,6 +7,7 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
+from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
@@ -37,10 +38,10 @@ def test_only_an_unrevoked_operator_of_the_whole_fleet_may_give_commands(enrollm
     *others, alice = (Identity.load(keyring.identity_directory(each.id)) for each in keyring.members)
     signers = [(each.key, each.encoded_certificate) for each in (*others, device)]
     for operation in (
-        hub.InviteDevices(lifetime=1000, root=alice.root, bundle=alice.bundle),
         hub.ListEnrollments(),
-        hub.MoveDevices(names=("d-1",), site="north"),
-        hub.RevokeEnrollments(names=("d-1",)),
+        hub.FindDevices(names=("d-1",)),
+        hub.LockOut(names=("d-1",)),
+        hub.Unlock(names=("d-1",)),
     ):
         before = enrollment.snapshot()
         for signer in (*signers, (device.key, alice.encoded_certificate), (device.key, b"")):
@@ -48,7 +49,9 @@ def test_only_an_unrevoked_operator_of_the_whole_fleet_may_give_commands(enrollm
                 send(enrollment, operation, *signer)
         assert enrollment.snapshot() == before
         send(enrollment, operation, alice.key, alice.encoded_certificate)
-    for reserved in (hub.ImportAuthority(files=public_files(keyring)), hub.FetchBrokerFiles()):
+    _, grant = admissions.invite(keyring, now=NOW)
+    invite = hub.InviteDevices(grant=grant, lifetime=1000, root=alice.root, bundle=alice.bundle)
+    for reserved in (invite, hub.ImportAuthority(files=public_files(keyring)), hub.FetchBrokerFiles()):
         with pytest.raises(RemoteProtocolError):
             send(enrollment, reserved, alice.key, alice.encoded_certificate)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import base64
 import dataclasses
-import os
 import ssl
 from contextlib import closing
 from typing import Any
@@ -20,26 +20,17 @@ from fleetfed.cloud_coordinator.authority.enrollment.store import EnrollmentStor
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
-from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role, issue
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, parse_token
+from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, SPENT_ALL, Purpose
-from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import short_list
-
-
-def secret(text: str) -> bytes:
-    return parse_token(text)[1]
-
 
 # --- What is granted -------------------------------------------------------------------------------------------------
 
@@ -47,19 +38,12 @@ def secret(text: str) -> bytes:
 def test_valid_token_yields_a_verifiable_device_certificate(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
     certificate = enrollment.verifier().certificate(identity.encoded_certificate, now=NOW)
-    own = enrollment.enroller.identity.certificate
     assert (certificate.role, certificate.owner, certificate.site) == (Role.DEVICE, "ward-3", "north")
     assert certificate.not_after - certificate.not_before == 30 * DAY
-    assert certificate.serial // SERIALS == own.serial
+    assert certificate.serial // SERIALS == enrollment.enroller.tokens()[0].number
     assert certificate.id.startswith("d-")
     assert Identity.load(enrollment.path / "d1", role=Role.DEVICE) == identity
     assert not (enrollment.path / "d1" / enroll.PENDING).exists()
-
-
-def test_enroller_and_keyring_serials_do_not_overlap(enrollment: EnrollmentHarness) -> None:
-    serials = [enrollment.enroll(f"d{n}").certificate.serial for n in range(3)]
-    assert serials == [serials[0], serials[0] + 1, serials[0] + 2]
-    assert max(member.serial for member in enrollment.keyring.members) < SERIALS <= serials[0]
 
 
 def test_the_tls_certificate_is_for_the_devices_own_key(enrollment: EnrollmentHarness) -> None:
@@ -76,7 +60,7 @@ def test_csr_with_p256_key_is_accepted(enrollment: EnrollmentHarness) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
     der = request.public_bytes(serialization.Encoding.DER)
-    enrollment.enroller.answer(sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der), now=NOW)
+    enrollment.enroller.answer(sealed(SigningKey.generate(), enrollment.token(), tls_request=der), now=NOW)
 
 
 def test_repeated_request_gets_identical_response_after_restart(enrollment: EnrollmentHarness) -> None:
@@ -112,9 +96,7 @@ def test_crash_before_commit_stores_nothing_and_keeps_token_valid(
 def test_two_enrollers_on_one_store_see_the_same_devices(enrollment: EnrollmentHarness) -> None:
     other = Enroller(enrollment.settings)
     try:
-        trust = other.identity.root, other.identity.bundle
-        token = other.create_token(trust=trust, who="alice", owner="ward-3", site="north", lifetime=DAY, now=NOW).text
-        enrollment.enroll("d1", token=token)
+        enrollment.enroll("d1")
         request = enrollment.request("d2", enrollment.token())
         other.answer(request, now=NOW)
         assert [each.id for each, _ in enrollment.enroller.devices()] == [each.id for each, _ in other.devices()]
@@ -123,27 +105,27 @@ def test_two_enrollers_on_one_store_see_the_same_devices(enrollment: EnrollmentH
         other.close()
 
 
-def test_audit_log_records_the_operator_of_enrollment_and_revocation(enrollment: EnrollmentHarness) -> None:
+def test_audit_log_records_the_operator_of_enrollment_and_lockout(enrollment: EnrollmentHarness) -> None:
     unused = enrollment.new_token().token
-    enrollment.revoke([unused.label])
+    enrollment.lock_out([unused.label])
     certificate = enrollment.enroll("d1", url="https://localhost").certificate
     (label,) = (token.label for token in enrollment.enroller.tokens() if token.used)
-    enrollment.rejection(sealed(SigningKey.generate(), bytes(16)))
+    enrollment.rejection(sealed(SigningKey.generate(), ""))
     EnrollmentConfig(url="https://localhost", hardware="SN-other").save(enrollment.path / "d1")
     enrollment.renew("d1", now=NOW + 16 * DAY)
-    enrollment.revoke([certificate.id], now=NOW + 17 * DAY)
+    enrollment.lock_out([certificate.id], now=NOW + 17 * DAY)
     device = {"owner": "ward-3", "site": "north"}
     assert [(entry.who, entry.what, entry.about) for entry in enrollment.logged(tokens=True)] == [
-        ("alice", "token.create", {"token": unused.label, **device, "uses": 1}),
+        ("authority", "token.create", {"token": unused.label, **device, "uses": 1}),
         ("alice", "token.revoke", {"token": unused.label}),
-        ("alice", "token.create", {"token": label, **device, "uses": 1}),
+        ("authority", "token.create", {"token": label, **device, "uses": 1}),
         (certificate.id, "device.enroll", {**device, "serial": certificate.serial, "token": label}),
         (
             certificate.id,
             "device.renew",
-            {**device, "serial": certificate.serial + 1, "hardware": "changed since enrollment"},
+            {**device, "serial": certificate.serial, "hardware": "changed since enrollment"},
         ),
-        ("alice", "device.revoke", {"id": certificate.id, **device}),
+        ("alice", "device.lock_out", {"id": certificate.id, **device}),
     ]
 
 
@@ -157,8 +139,8 @@ def test_a_token_is_spent_by_its_first_use(enrollment: EnrollmentHarness) -> Non
 
 
 def test_unknown_token_is_rejected(enrollment: EnrollmentHarness) -> None:
-    assert enrollment.rejection(sealed(SigningKey.generate(), bytes(16))) is RejectReason.BAD_TOKEN
-    assert enrollment.rejection(sealed(SigningKey.generate(), b"")) is RejectReason.BAD_TOKEN
+    assert enrollment.rejection(sealed(SigningKey.generate(), "")) is RejectReason.BAD_TOKEN
+    assert enrollment.rejection(sealed(SigningKey.generate(), "", invitation=b"")) is RejectReason.BAD_TOKEN
 
 
 def test_expired_token_is_rejected(enrollment: EnrollmentHarness) -> None:
@@ -169,24 +151,27 @@ def test_expired_token_is_rejected(enrollment: EnrollmentHarness) -> None:
 
 def test_revoked_token_is_rejected(enrollment: EnrollmentHarness) -> None:
     made = enrollment.new_token()
-    enrollment.revoke([made.token.label])
+    enrollment.lock_out([made.token.label])
     assert enrollment.rejection(enrollment.request("d1", made.text)) is RejectReason.BAD_TOKEN
 
 
-def test_token_of_another_owner_is_rejected(enrollment: EnrollmentHarness) -> None:
-    token = secret(enrollment.token(owner="ward-4"))
-    assert enrollment.rejection(sealed(SigningKey.generate(), token, owner="ward-3")) is RejectReason.WRONG_OWNER
+def test_public_key_of_an_invitation_enrolls_nobody(enrollment: EnrollmentHarness) -> None:
+    public = enrollment.new_token().token.key
+    assert enrollment.rejection(sealed(SigningKey.generate(), "", invitation=public)) is RejectReason.BAD_TOKEN
 
 
-def test_only_hashes_of_tokens_are_kept(enrollment: EnrollmentHarness) -> None:
-    token = secret(enrollment.token())
-    for path in (enrollment.directory / "state").iterdir():
-        assert token not in path.read_bytes()
+def test_no_file_of_authority_hub_or_device_has_an_invitations_secret(enrollment: EnrollmentHarness) -> None:
+    token = enrollment.token()
+    secrets = token.rstrip("=").encode(), base64.urlsafe_b64decode(token)
+    request = enrollment.request("d1", token)
+    enrollment.enroll("d1", token=token)
+    for data in (request, *(path.read_bytes() for path in enrollment.path.rglob("*") if path.is_file())):
+        assert not any(secret in data for secret in secrets)
 
 
 @pytest.mark.parametrize(
     "desired_state",
-    [{"site": "_"}, {"owner": ""}, {"owner": "Ward 3"}, {"site": "no/where"}, {"device": "g-north"}, {"device": "d/1"}],
+    [{"site": "_"}, {"owner": "Ward 3"}, {"site": "no/where"}, {"device": "g-north"}, {"device": "d/1"}],
 )
 def test_invalid_token_parameters_raise_config_error(
     enrollment: EnrollmentHarness, desired_state: dict[str, Any]
@@ -199,7 +184,7 @@ def test_invalid_token_parameters_raise_config_error(
 
 
 def test_request_signed_with_the_wrong_key_is_rejected(enrollment: EnrollmentHarness) -> None:
-    request = bytearray(sealed(SigningKey.generate(), secret(enrollment.token())))
+    request = bytearray(sealed(SigningKey.generate(), enrollment.token()))
     request[4:36] = SigningKey.generate().public
     assert enrollment.rejection(bytes(request)) is RejectReason.BAD_SIGNATURE
 
@@ -207,7 +192,7 @@ def test_request_signed_with_the_wrong_key_is_rejected(enrollment: EnrollmentHar
 def test_csr_with_invalid_signature_is_rejected(enrollment: EnrollmentHarness) -> None:
     der = bytearray(csr.request(bytes(32), "d"))
     der[-1] ^= 1
-    request = sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=bytes(der))
+    request = sealed(SigningKey.generate(), enrollment.token(), tls_request=bytes(der))
     assert enrollment.rejection(request) is RejectReason.BAD_SIGNATURE
 
 
@@ -215,43 +200,43 @@ def test_malformed_or_weak_key_csr_is_rejected(enrollment: EnrollmentHarness) ->
     weak = rsa.generate_private_key(65537, 1024)
     built = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(weak, hashes.SHA256())
     for der in (b"\x30\x00", built.public_bytes(serialization.Encoding.DER)):
-        request = sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der)
+        request = sealed(SigningKey.generate(), enrollment.token(), tls_request=der)
         assert enrollment.rejection(request) is RejectReason.MALFORMED
 
 
 def test_key_reused_with_second_token_is_rejected_as_clone(enrollment: EnrollmentHarness) -> None:
     key = SigningKey.generate()
-    enrollment.enroller.answer(sealed(key, secret(enrollment.token())), now=NOW)
-    assert enrollment.rejection(sealed(key, secret(enrollment.token()), hardware="SN-2")) is RejectReason.CLONED_KEY
+    enrollment.enroller.answer(sealed(key, enrollment.token()), now=NOW)
+    assert enrollment.rejection(sealed(key, enrollment.token(), hardware="SN-2")) is RejectReason.CLONED_KEY
 
 
 def test_key_of_revoked_device_cannot_enroll_again(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
     enrollment.revoke([identity.certificate.id], now=NOW)
-    assert enrollment.rejection(sealed(identity.key, secret(enrollment.token()))) is RejectReason.CLONED_KEY
+    assert enrollment.rejection(sealed(identity.key, enrollment.token())) is RejectReason.CLONED_KEY
 
 
 def test_tls_key_reused_by_second_device_is_rejected_as_clone(enrollment: EnrollmentHarness) -> None:
     der = csr.request(bytes(32), "d")
-    enrollment.enroller.answer(sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der), now=NOW)
-    again = sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der, hardware="SN-2")
+    enrollment.enroller.answer(sealed(SigningKey.generate(), enrollment.token(), tls_request=der), now=NOW)
+    again = sealed(SigningKey.generate(), enrollment.token(), tls_request=der, hardware="SN-2")
     assert enrollment.rejection(again) is RejectReason.CLONED_KEY
 
 
 def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1")
-    second = sealed(SigningKey.generate(), secret(enrollment.token()), hardware="SN-d1")
+    second = sealed(SigningKey.generate(), enrollment.token(), hardware="SN-d1")
     assert enrollment.rejection(second) is RejectReason.CLONED_KEY
     enrollment.revoke([first.certificate.id], now=NOW)
     answer = ANSWER.open(enrollment.enroller.answer(second, now=NOW)).body
     assert first.spent == 0
     assert answer.spent == SPENT_ALL
-    assert answer.id != first.certificate.id
+    assert len(enrollment.enroller.devices()) == 2
 
 
 def test_token_overrides_the_spent_privacy_budget(enrollment: EnrollmentHarness) -> None:
     enrollment.revoke([enrollment.enroll("d1").certificate.id], now=NOW)
-    request = sealed(SigningKey.generate(), secret(enrollment.token(spent=40)), hardware="SN-d1")
+    request = sealed(SigningKey.generate(), enrollment.token(spent=40), hardware="SN-d1")
     assert ANSWER.open(enrollment.enroller.answer(request, now=NOW)).body.spent == 40
     assert enrollment.enroll("d3", spent=7).spent == 7
 
@@ -272,20 +257,19 @@ def test_oversized_request_is_rejected(enrollment: EnrollmentHarness) -> None:
 
 
 def test_request_for_another_fleet_is_rejected(enrollment: EnrollmentHarness) -> None:
-    request = sealed(SigningKey.generate(), secret(enrollment.token()), fleet="other")
+    request = sealed(SigningKey.generate(), enrollment.token(), fleet="other")
     assert enrollment.rejection(request) is RejectReason.WRONG_FLEET
 
 
 # --- Renewal ---------------------------------------------------------------------------------------------------------
 
 
-def test_renewal_without_token_changes_only_validity_and_serial(enrollment: EnrollmentHarness) -> None:
+def test_renewal_without_token_changes_only_the_validity(enrollment: EnrollmentHarness) -> None:
     before = enrollment.enroll("d1", url="https://localhost")
     later = NOW + 16 * DAY
     after = enrollment.renew("d1", now=later)
     assert after.certificate.not_after == later + 30 * DAY
-    assert after.certificate.serial > before.certificate.serial
-    same: dict[str, Any] = {"serial": 0, "not_before": 0, "not_after": 1}
+    same: dict[str, Any] = {"not_before": 0, "not_after": 1}
     assert dataclasses.replace(after.certificate, **same) == dataclasses.replace(before.certificate, **same)
     assert Identity.load(enrollment.path / "d1").certificate == after.certificate
     verifier = enrollment.verifier()
@@ -301,13 +285,8 @@ def test_repeated_renewal_request_issues_only_one_certificate(enrollment: Enroll
     assert enrollment.enroller.answer(request, now=later + 5) == first
     # The device has lost that request and makes another one.
     again = enrollment.renew("d1", now=later + 1000)
-    assert again.certificate.serial == serial_in(first)
+    assert again.encoded_certificate == ANSWER.open(first).body.certificate
     assert len(enrollment.logged()) == 2
-
-
-def serial_in(data: bytes) -> int:
-    sealed_ = ANSWER.open(data)
-    return certificates.verify(sealed_.body.certificate, sealed_.key).serial
 
 
 def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: EnrollmentHarness) -> None:
@@ -317,11 +296,10 @@ def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: E
     update_trust(enrollment.keyring, enrollment.keyring.members, now=NOW)
     Identity.load(enrollment.keyring.identity_directory("enroller-2")).save(enrollment.directory / "identity")
     enrollment.reopen()
-    own = enrollment.enroller.identity.certificate
-    after = enrollment.renew("d1", now=NOW + DAY).certificate
-    assert before.serial // SERIALS < after.serial // SERIALS == own.serial
+    after = enrollment.renew("d1", now=NOW + DAY)
+    assert (after.issuer_key, after.certificate.serial) == (enrollment.enroller.identity.key.public, before.serial)
     # A certificate of the present identity is fresh.
-    assert enrollment.renew("d1", now=NOW + 2 * DAY).certificate == after
+    assert enrollment.renew("d1", now=NOW + 2 * DAY) == after
 
 
 def test_years_of_renewals_leave_few_certificates_and_the_device_revocable(enrollment: EnrollmentHarness) -> None:
@@ -344,7 +322,7 @@ def test_renewal_by_revoked_device_is_rejected(enrollment: EnrollmentHarness) ->
 
 
 def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) -> None:
-    assert enrollment.rejection(sealed(SigningKey.generate(), b"", purpose=Purpose.RENEW)) is RejectReason.NOT_ENROLLED
+    assert enrollment.rejection(sealed(SigningKey.generate(), "", purpose=Purpose.RENEW)) is RejectReason.NOT_ENROLLED
 
 
 def test_long_expired_certificate_is_renewed_unless_revoked(enrollment: EnrollmentHarness) -> None:
@@ -360,7 +338,6 @@ def test_long_expired_certificate_is_renewed_unless_revoked(enrollment: Enrollme
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"owner": "ward-4"}, RejectReason.WRONG_OWNER),
         ({"tls_request": csr.request(b"x" * 32, "d")}, RejectReason.CLONED_KEY),
         ({"fleet": "other"}, RejectReason.WRONG_FLEET),
     ],
@@ -371,7 +348,7 @@ def test_renewal_with_changed_identity_fields_is_rejected(
     identity = enrollment.enroll("d1")
     seed = csr.seed_of((enrollment.path / "d1" / "tls" / "key.pem").read_bytes())
     honest = {"tls_request": csr.request(seed, "d"), "purpose": Purpose.RENEW}
-    request = sealed(identity.key, b"", **{**honest, **changes})  # type: ignore[arg-type]
+    request = sealed(identity.key, "", **{**honest, **changes})  # type: ignore[arg-type]
     assert enrollment.rejection(request, now=NOW + 16 * DAY) is reason
 
 
@@ -381,38 +358,37 @@ def test_renewal_with_changed_identity_fields_is_rejected(
 def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1", url="https://localhost").certificate
     second = enrollment.renew("d1", now=NOW + 16 * DAY).certificate
-    other = enrollment.enroll("d2").certificate
-    message = enrollment.revoke([first.id], now=NOW + 17 * DAY)
-    assert message is not None
-    body, _, by = enrollment.verifier().open(message, Revocations, kind=MessageKind.REVOCATIONS, now=NOW)
-    assert (by.role, body.version, body.serials) == (Role.ENROLLER, 1, (first.serial, second.serial))
-    crl = x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY))
-    assert len(list(crl)) == 2
-    assert enrollment.enroller.revocations_version() == 1
-    assert enrollment.revoke([str(first.serial)]) == message
-    message = enrollment.revoke([str(other.serial)], now=NOW + 17 * DAY)
-    assert own_message(message or b"", Revocations)[0].serials == (first.serial, second.serial, other.serial)
+    other = enrollment.enroll("d2")
+    signed = enrollment.revoke([first.id], now=NOW + 17 * DAY)
+    verifier = enrollment.verifier()
+    assert verifier.revocations == Revocations(version=1, serials=(first.serial,))
+    assert second.serial == first.serial
+    verifier.certificate(other.encoded_certificate, now=NOW)
+    assert verifier.open_revocations(short_list(signed), now=NOW, short=True) == Revocations(version=1)
+    assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY)))) == 2
 
 
-def test_revocation_list_merges_other_lists_with_a_higher_version(enrollment: EnrollmentHarness) -> None:
-    enrollment.keyring.revoke([], now=NOW, active=Revocations(version=6, serials=(3,)))
-    enrollment.import_authority()
-    identity = enrollment.enroll("d1")
-    message = enrollment.revoke([identity.certificate.id], now=NOW)
-    assert own_message(message or b"", Revocations)[0] == Revocations(
-        version=8, serials=(3, identity.certificate.serial), for_devices=(3,)
-    )
-    short, _ = enrollment.verifier().open_revocations(short_list(message or b""), now=NOW, short=True)
-    assert short == Revocations(version=8, serials=(3,))
-    again = enrollment.revoke([], now=NOW + 1)
-    assert again == message
+def test_lockout_bars_renewal_and_the_broker_until_it_is_undone(enrollment: EnrollmentHarness) -> None:
+    name = enrollment.enroll("d1", url="https://localhost").certificate.id
+    enrollment.lock_out([name])
+    assert enrollment.rejection(enroll.renewal_request(enrollment.path / "d1", now=NOW)) is RejectReason.REVOKED
+    assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))) == 1
+    enrollment.enroller.unlock([name], who="bob", now=NOW)
+    assert enrollment.renew("d1", now=NOW).certificate.id == name
+    assert not list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))
 
 
-def test_enroller_cannot_revoke_a_gateway(enrollment: EnrollmentHarness) -> None:
+def test_operator_cannot_unlock_a_revoked_device(enrollment: EnrollmentHarness) -> None:
+    name = enrollment.enroll("d1").certificate.id
+    enrollment.revoke([name])
+    with pytest.raises(ConfigError, match="cannot be undone"):
+        enrollment.enroller.unlock([name], who="bob", now=NOW)
+
+
+@pytest.mark.parametrize("name", ["g-north", "3", "9" * 19, pytest.param("9" * 5000, id="huge"), "i-0000000100"])
+def test_hub_locks_out_only_its_own_devices_and_invitations(enrollment: EnrollmentHarness, name: str) -> None:
     with pytest.raises(ConfigError, match="not enrolled at"):
-        enrollment.revoke(["g-north"], now=NOW)
-    with pytest.raises(ConfigError, match="not enrolled at"):
-        enrollment.revoke(["3"], now=NOW)
+        enrollment.lock_out([name])
 
 
 # --- The right itself ------------------------------------------------------------------------------------------------
@@ -448,34 +424,23 @@ def test_verifier_without_enroller_key_rejects_enrolled_devices(enrollment: Enro
     enrollment.verifier().certificate(encoded, now=NOW)
 
 
-def test_generated_tokens_are_unique(enrollment: EnrollmentHarness) -> None:
-    seen = {enrollment.token() for _ in range(20)}
-    assert len(seen) == 20
-    assert os.urandom(16) not in {secret(each) for each in seen}
-
-
 def test_device_that_the_authority_revoked_cannot_renew(enrollment: EnrollmentHarness) -> None:
     enrollment.keyring.revoke([str(enrollment.enroll("d1").certificate.serial)], now=NOW)
     enrollment.import_authority()
     request = enroll.renewal_request(enrollment.path / "d1", now=NOW)
     assert enrollment.rejection(request, now=NOW + 20 * DAY) is RejectReason.REVOKED
     with pytest.raises(ConfigError, match="cannot move"):
-        enrollment.enroller.move([Identity.load(enrollment.path / "d1").certificate.id], "south", who="alice", now=NOW)
+        enrollment.move(Identity.load(enrollment.path / "d1").certificate.id, "south")
 
 
-def test_moved_device_renews_for_its_new_site_even_after_the_authority_has_copied_the_list(
-    enrollment: EnrollmentHarness,
-) -> None:
+def test_moved_device_renews_for_its_new_site_and_is_revoked_at_the_old_one(enrollment: EnrollmentHarness) -> None:
     before = enrollment.enroll("d1", url="https://localhost", spent=7)
     for site in ("south", "north"):
-        signed = enrollment.enroller.move([before.certificate.id], site, who="alice", now=NOW)
-        listed = own_message(signed or b"", Revocations)[0]
-        enrollment.keyring.revoke([], now=NOW, active=listed)
-        enrollment.import_authority()
+        enrollment.move(before.certificate.id, site)
         after = enrollment.renew("d1", now=NOW)
         assert (after.certificate.id, after.certificate.site, after.spent) == (before.certificate.id, site, 7)
-        assert before.certificate.serial in listed.serials
-        assert after.certificate.serial not in listed.serials
+        assert enrollment.verifier().is_revoked(before.certificate.serial)
+        assert enrollment.verifier().certificate(after.encoded_certificate, now=NOW).site == site
         before = after
     assert not list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))
 
@@ -490,18 +455,3 @@ def test_one_token_admits_twenty_indistinguishable_boards_but_no_known_board_twi
         enrollment.enroller.answer(enrollment.request(f"d{number}", token, hardware="image:same"), now=NOW)
     assert [device.spent_rounds for device, _ in enrollment.enroller.devices()] == [0] * 21
     assert enrollment.rejection(enrollment.request("late", token)) is RejectReason.SPENT_TOKEN
-
-
-def test_restored_registry_repeats_no_serial_after_the_audit_log_was_trimmed(enrollment: EnrollmentHarness) -> None:
-    enrollment.settings = dataclasses.replace(enrollment.settings, keep_audit=3)
-    registry = enrollment.settings.state / "enroll.sqlite"
-    enrollment.reopen()
-    backup = registry.read_bytes()
-    forgotten = enrollment.enroll("first").certificate.serial
-    while any("serial" in entry.about for entry in read_log(enrollment.settings.state / LOG).entries):
-        enrollment.new_token()
-    enrollment.enroller.close()
-    registry.write_bytes(backup)
-    enrollment.enroller = Enroller(enrollment.settings)
-    assert not enrollment.enroller.devices()
-    assert enrollment.enroll("second").certificate.serial > forgotten

@@ -19,7 +19,6 @@ from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.node.hub_client import NotReachedError
-from fleetfed.shared.trust.enrollment import parse_token
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
@@ -57,7 +56,7 @@ async def test_a_device_enrolls_and_renews_with_its_command_line(
         monkeypatch.setattr("fleetfed.device.enrollment.commands.unix_ms", lambda: later)
         monkeypatch.setattr(enrollment.enroller, "answer", _at(enrollment, later))
         assert await asyncio.to_thread(main, ["renew", "--identity", str(directory)]) == 0
-        assert Identity.load(directory).certificate.serial == identity.certificate.serial + 1
+        assert Identity.load(directory).certificate.not_after > identity.certificate.not_after
 
 
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
@@ -162,7 +161,7 @@ async def test_incomplete_request_is_closed_after_timeout(enrollment: Enrollment
 async def test_requests_are_rate_limited_per_address(enrollment: EnrollmentHarness) -> None:
     async with serving(enrollment, per_minute=2) as (service, url):
         port = port_of(service)
-        assert [(await get(enrollment, port, "/v1/revocations"))[0] for _ in range(3)] == [404, 404, 429]
+        assert [(await get(enrollment, port, "/v1/unknown"))[0] for _ in range(3)] == [404, 404, 429]
         with pytest.raises(NotReachedError, match="wait"):
             await asyncio.to_thread(send, url, Purpose.ENROLL, b"x", ca=enrollment.ca)
         assert (await get(enrollment, port, "/v1/health"))[0] == 200
@@ -180,13 +179,5 @@ async def test_full_disk_returns_503_and_service_recovers(
             patch.setattr(enrollment.enroller, "answer", full)
             with pytest.raises(NotReachedError, match="503"):
                 await asyncio.to_thread(send, url, Purpose.ENROLL, b"x", ca=enrollment.ca)
-        request = sealed(SigningKey.generate(), parse_token(enrollment.token())[1])
+        request = sealed(SigningKey.generate(), enrollment.token())
         assert await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
-
-
-async def test_revocation_list_is_served_without_authentication(enrollment: EnrollmentHarness) -> None:
-    identity = enrollment.enroll("d1")
-    async with serving(enrollment) as (service, _):
-        assert (await get(enrollment, port_of(service), "/v1/revocations"))[0] == 404
-        enrollment.revoke([identity.certificate.id], now=NOW)
-        assert await get(enrollment, port_of(service), "/v1/revocations") == (200, enrollment.enroller.revocations())

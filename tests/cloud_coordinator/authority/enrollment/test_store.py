@@ -12,7 +12,16 @@ from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Enroll
 from fleetfed.shared.errors import StorageError
 
 DEVICE = Device(
-    id="d-1", public_key=b"p", tls_key=b"t", owner="ward-3", site="north", hardware=b"h", spent_rounds=0, enrolled=1
+    id="d-1",
+    public_key=b"p",
+    tls_key=b"t",
+    owner="ward-3",
+    site="north",
+    serial=7,
+    admission=b"a",
+    hardware=b"h",
+    spent_rounds=0,
+    enrolled=1,
 )
 CERTIFICATE = IssuedCertificate(
     serial=7, device="d-1", not_before=1, not_after=2, encoded=b"e", tls=b"t", tls_serial="f"

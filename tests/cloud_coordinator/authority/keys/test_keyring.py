@@ -234,7 +234,7 @@ def test_short_revocation_list_omits_only_known_device_serials(tmp_path: Path) -
     lost, enrolled = 999, 5 << 32 | 7
     keyring.revoke(list(roles), now=unix_ms(), active=Revocations(version=8, serials=(lost, enrolled)))
     message = short_list(keyring.revocations() or b"")
-    short, _ = Verifier("demo", keyring.authority_key).open_revocations(message, now=unix_ms(), short=True)
+    short = Verifier("demo", keyring.authority_key).open_revocations(message, now=unix_ms(), short=True)
     assert (short.version, short.serials) == (listed(keyring).version, (keyring.members[1].serial, lost))
 
 
@@ -297,6 +297,6 @@ def test_authority_revokes_an_enrolled_device_by_its_serial_number(tmp_path: Pat
     keyring = Keyring.create(tmp_path, "demo", now=NOW)
     keyring.issue([NewMember(id="e", role=MemberRole.ENROLLER, hosts=("e",))], now=NOW)
     with pytest.raises(ConfigError, match="not a known member"):
-        keyring.revoke([str(2 * SERIALS + 7)], now=NOW)
+        keyring.revoke([str(2**63)], now=NOW)
     keyring.revoke([str(SERIALS + 7)], now=NOW)
     assert decode_message(Revocations, keyring.revocations() or b"")[0].serials == (SERIALS + 7,)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cli.round import status_line
+from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS
 from fleetfed.shared.control.states import State
-from fleetfed.shared.trust.certificates import SERIALS, Role, issue
-from fleetfed.shared.trust.signer import Signer
+from fleetfed.shared.errors import StorageError
+from fleetfed.shared.trust.certificates import Role, issue
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Command, Revocations, Status
+from fleetfed.shared.wire.messages import Command, Held, Revocations, Status
 from fleetfed.shared.wire.topics import Broadcast, Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
@@ -67,28 +70,19 @@ async def test_full_fleet_rounds_continue_after_revocation_and_restart(world: Wo
     assert (status["waiting_for"], status["awaited"]) == ("", "north, at most 14 min 59 s more")
 
 
-async def test_enroller_can_revoke_only_its_own_and_its_predecessors_devices(world: World) -> None:
-    authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
-    service = world.fleet.signer("enroller", Role.ENROLLER, "_")
-    own = service.certificate.serial * SERIALS + 1
-
-    async def put(signer: Signer, version: int, *serials: int) -> str:
-        message = signer.sign(
-            MessageKind.REVOCATIONS, Revocations(version=version, serials=serials), now=world.clock.now
-        )
-        return (await world.ask(Command.KEYS_REVOKE, revocations=message.encode())).error
-
-    assert await put(authority, 1, 77) == ""
-    assert await put(service, 2, own) == "unrevokes"
-    assert await put(service, 2, 77, 78) == "not_its_devices"
-    assert await put(service, 2, 77, own + SERIALS) == "not_its_devices"
-    assert await put(service, 1, 77, own) == "older_list"
-    assert await put(service, 2**63 - 1, 77, own) == "too_far"
-    assert world.coordinator.context.verifier.revocations == Revocations(version=1, serials=(77,))
-    assert await put(service, 2, 77, own) == ""
-    assert await put(service, 2, 77, own) == ""
-    assert world.coordinator.context.verifier.revocations.serials == (77, own)
-    assert await put(service, 3, 77, own - SERIALS, own) == ""
+async def test_hubs_revocation_list_is_rejected_as_a_command_from_a_gateway_and_in_the_database(world: World) -> None:
+    body = Revocations(version=2, serials=tuple(range(1000)))
+    hub = world.fleet.signer("enroller", Role.ENROLLER, "_")
+    signed = hub.sign(MessageKind.REVOCATIONS, body, now=world.clock.now).encode()
+    assert (await world.ask(Command.KEYS_REVOKE, revocations=signed)).error == "not_the_authoritys"
+    held = Held(topic=world.topics.broadcast(Broadcast.REVOKED), payload=signed)
+    await world.hear("north", Verb.HELD, codec.encode(held))
+    await world.restart()
+    assert not world.coordinator.context.verifier.has_list
+    with world.store.transaction():
+        world.store.put_document(REVOCATIONS, signed)
+    with pytest.raises(StorageError, match="not the authority's"):
+        await world.restart()
 
 
 async def test_coordinator_signs_its_manifest_again_with_an_extended_certificate(world: World) -> None:

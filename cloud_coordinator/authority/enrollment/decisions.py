@@ -1,0 +1,94 @@
+"""What the authority has decided about enrolled devices, as the hub reads it from its ``authority/`` directory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
+from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES, Move, read_moves
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire.envelope import KeyId, key_id, parse_header
+
+REVOCATIONS: Final = "revocations.bin"
+ISSUERS: Final = "issuers.bin"
+"""The public keys of all enrollment services that the fleet has had, 32 bytes each."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decisions:
+    """The authority's revocations and moves. They take precedence over the device registry.
+
+    Attributes:
+        verifier: Has the revocation list.
+        signed_at: When that list was signed, in unix milliseconds.
+        moves: The moved devices by ID.
+        issuers: The public keys of this service and its predecessors.
+    """
+
+    verifier: Verifier
+    signed_at: int
+    moves: dict[str, Move]
+    issuers: dict[KeyId, bytes]
+
+    def apply(self, device: Device) -> Device:
+        """Return a device of the registry with its current site, and with ``revoked`` set."""
+        move = self.moves.get(device.id)
+        # The file from a restored key directory may have an earlier move, which is revoked.
+        if move and move.device.public_key == device.public_key and not self.verifier.is_revoked(move.device.serial):
+            device = replace(device, site=move.device.site, serial=move.device.serial, admission=move.device.admission)
+        if self.verifier.is_revoked(device.serial):
+            device = replace(device, revoked=self.signed_at)
+        return device
+
+    def apply_to_token(self, token: Token) -> Token:
+        """Return a token, as revoked if the authority has revoked it with its devices."""
+        if not token.revoked and self.verifier.is_revoked(token.number * SERIALS):
+            return replace(token, revoked=self.signed_at)
+        return token
+
+
+class DecisionFiles:
+    """Reads `Decisions` again only when a file has changed, because a revocation list can have 100,000 entries."""
+
+    def __init__(self, directory: Path, identity: Identity) -> None:
+        self._directory, self._identity = directory, identity
+        self._cached: tuple[list[tuple[int, int]], Decisions] | None = None
+
+    def read(self) -> Decisions:
+        """Return the current decisions.
+
+        Raises:
+            ConfigError: The revocation list is not signed by the authority.
+            StorageError: The file of moves is corrupt.
+        """
+        paths = (self._directory / name for name in (REVOCATIONS, MOVES, ISSUERS))
+        found = [path.stat() for path in paths if path.exists()]
+        stamps = [(each.st_ino, each.st_mtime_ns) for each in found]
+        if self._cached is None or self._cached[0] != stamps:
+            self._cached = stamps, self._load()
+        return self._cached[1]
+
+    def _load(self) -> Decisions:
+        verifier, signed_at = self._identity.verifier(), 0
+        path = self._directory / REVOCATIONS
+        if path.exists():
+            signed = path.read_bytes()
+            try:
+                verifier.restore(signed, now=0)
+            except RemoteProtocolError as error:
+                raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
+            signed_at = max(1, parse_header(signed).fields.issued_at)
+        path = self._directory / ISSUERS
+        data = path.read_bytes() if path.exists() else b""
+        keys = [data[start : start + 32] for start in range(0, len(data), 32)]
+        return Decisions(
+            verifier=verifier,
+            signed_at=signed_at,
+            moves=read_moves(self._directory),
+            issuers={key_id(key): key for key in keys},
+        )

@@ -1,0 +1,185 @@
+"""The authority's decisions about enrolled devices: it invites them, moves them, and finds their serial numbers.
+
+The hub only stores devices. Whatever it reports is verified here before the authority signs anything.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
+from fleetfed.shared.system.files import lock_file, write_atomic
+from fleetfed.shared.trust import admission
+from fleetfed.shared.trust.admission import DEVICE_PREFIX
+from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.enrollment import TOKEN_SIZE, AdmittedDevice, Grant
+from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.topics import check_id
+
+MOVES: Final = "moves.bin"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Move:
+    """A device at its latest site, and the serial numbers that it had before."""
+
+    device: AdmittedDevice
+    former: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Moves:
+    """``moves.bin``: the moved devices by ID. The hub gets a copy, and certifies them for their new sites."""
+
+    devices: dict[str, Move] = field(default_factory=dict)
+
+
+def read_moves(directory: Path) -> dict[str, Move]:
+    """Return the moved devices by ID, from the key directory or the hub's copy.
+
+    Raises:
+        StorageError: The file is corrupt.
+    """
+    path = directory / MOVES
+    if not path.exists():
+        return {}
+    data = path.read_bytes()
+    try:
+        return codec.decode(Moves, data, limit=len(data)).devices
+    except RemoteProtocolError as error:
+        raise StorageError(f"{path} is corrupt: {error}. Restore it from a backup of the key directory") from error
+
+
+def invite(keyring: Keyring, *, site: str = "", owner: str = "", device: str = "", now: int) -> tuple[bytes, Grant]:
+    """Create an invitation for devices, and record it in the audit log.
+
+    Args:
+        keyring: The key directory.
+        site: Empty for the fleet's only site.
+        owner: Empty for the name of the site.
+        device: The ID of the one device; empty to derive each ID from the device's key.
+        now: Unix milliseconds.
+
+    Returns:
+        The secret for the devices, of which no copy remains, and the signed grant for the hub.
+
+    Raises:
+        ConfigError: The site has no gateway, or a name is invalid or taken.
+    """
+    site = _known_site(keyring, site)
+    owner = owner or site
+    _check_names(keyring, owner, device)
+    secret = os.urandom(TOKEN_SIZE)
+    key = admission.invitation_key(secret).public
+    grant = Grant(number=admission.new_number(), key=key, site=site, owner=owner, device=device)
+    grant = admission.sign_grant(grant, keyring.fleet, keyring.signing_key)
+    about = {"invitation": admission.label_of(grant.number), "site": site, "owner": owner, "id": device}
+    keyring.audit("keys.invite", [about], now=now)
+    return secret, grant
+
+
+def check_reported(keyring: Keyring, names: Sequence[str], reported: Sequence[AdmittedDevice]) -> None:
+    """Verify the hub's answer to a search for ``names``, so that it cannot substitute another device.
+
+    Raises:
+        ConfigError: The answer has other devices, or one that the authority did not admit.
+    """
+    is_complete = [device.id for device in reported] == list(names)
+    if not is_complete or not all(
+        admission.is_admitted(each, keyring.fleet, keyring.authority_key) for each in reported
+    ):
+        raise ConfigError(
+            f"the hub's record of {', '.join(names)} does not match the authority's signatures. Nothing has changed. "
+            "The hub may be compromised: see docs/how-to/enrollment.md"
+        )
+
+
+def serials_of(keyring: Keyring, devices: Sequence[AdmittedDevice]) -> list[int]:
+    """Return every serial number that these verified devices have had, including those that the hub withholds."""
+    moves = read_moves(keyring.directory)
+    serials = {device.serial for device in devices}
+    for device in devices:
+        if device.id in moves:
+            serials.update((moves[device.id].device.serial, *moves[device.id].former))
+    return sorted(serials)
+
+
+def move(
+    keyring: Keyring, devices: Sequence[AdmittedDevice], site: str, *, now: int, active: Revocations | None = None
+) -> None:
+    """Admit devices at another site, and revoke them at the old one. After a crash, repeat the call.
+
+    Args:
+        keyring: The key directory.
+        devices: As the hub reported them, after `check_reported`.
+        site: The new site.
+        now: Unix milliseconds.
+        active: As for `Keyring.revoke`.
+
+    Raises:
+        ConfigError: The site has no gateway, or a device is revoked. Nothing has moved.
+    """
+    site = _known_site(keyring, site)
+    with lock_file(keyring.directory / ".moves.lock", wait=True):
+        keyring.revoke([], now=now, active=active)
+        moves, revoked = read_moves(keyring.directory), keyring.revoked()
+        abouts = []
+        for reported in devices:
+            last = moves.get(reported.id, Move(device=reported, former=()))
+            # A hub may report an earlier site, and a restored key directory may lack the last move.
+            known = (last.device.serial, *last.former)
+            current = last.device if reported.serial in known else reported
+            if current.serial in revoked:
+                raise ConfigError(f"{current.id} is revoked, so it cannot move. Invite it again")
+            if current.site != site:
+                former = tuple(sorted({*known, current.serial}))
+                moves[current.id] = Move(device=_admit_at(keyring, current, site), former=former)
+                abouts.append({"id": current.id, "previous": current.site, "site": site})
+        keyring.audit("keys.move", abouts, now=now)
+        write_atomic(keyring.directory / MOVES, codec.encode(Moves(devices=moves)))
+        keyring.revoke([str(serial) for each in moves.values() for serial in each.former], now=now)
+
+
+def _admit_at(keyring: Keyring, device: AdmittedDevice, site: str) -> AdmittedDevice:
+    """Admit a device with a key that is used only once. It keeps its invitation's number, and is revoked with it."""
+    key = SigningKey.generate()
+    grant = Grant(
+        number=device.serial // SERIALS,
+        key=key.public,
+        site=site,
+        owner=device.owner,
+        device=admission.granted_id(device),
+    )
+    grant = admission.sign_grant(grant, keyring.fleet, keyring.signing_key)
+    return admission.admit(grant, device.public_key, admission.endorse(key, device.public_key))
+
+
+def _known_site(keyring: Keyring, name: str) -> str:
+    sites = sorted(each.site for each in keyring.members if each.role is MemberRole.GATEWAY and not each.revoked)
+    if name in sites:
+        return name
+    if not name and len(sites) == 1:
+        return sites[0]
+    problem = f"the site {name!r} has no gateway" if name else "--site is required unless the fleet has one site"
+    raise ConfigError(f"{problem}. Add a site with `fleetfed invite gateway`. Sites: {', '.join(sites) or 'none'}")
+
+
+def _check_names(keyring: Keyring, owner: str, device: str) -> None:
+    try:
+        check_id(owner, "owner")
+        if device:
+            check_id(device)
+    except LocalProtocolError as error:
+        raise ConfigError(str(error)) from error
+    if device and not device.startswith(DEVICE_PREFIX):
+        raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_PREFIX!r}")
+    if any(each.id == device and not each.revoked for each in keyring.members):
+        raise ConfigError(f"{device} already has an identity from the authority. Choose another ID")
