@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -93,3 +94,57 @@ def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_pa
 
         type_line(reader, f"fleetfed revoke {devices[0]}")
         wait_until(lambda: f"user {devices[0]}\ntopic deny" in (tmp_path / "north/broker/state/acl").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mosquitto")
+@pytest.mark.timeout(1800)
+def test_fleet_trains_with_a_hub_that_has_nothing_from_the_stolen_one(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        devices = found_fleet(reader, tmp_path, until=5)
+        files = ("enroller/enroll.toml", "broker/mosquitto.toml")
+        port, broker_port = (config.read(tmp_path / "hub" / each)["port"] for each in files)
+        reader.stop("hub")
+        reader.stop_devices()
+        shutil.rmtree(tmp_path / "hub")
+
+        type_line(reader, f"fleetfed invite hub --hub 127.0.0.1 --port {port} --broker-port {broker_port} --out new")
+        type_line(reader, "fleetfed join new --dir hub")
+        reader.start("fleetfed join --dir hub --run")
+        type_line(reader, f"fleetfed round status --timeout {PATIENCE}")
+        type_line(reader, "fleetfed revoke enroller broker")
+        type_line(reader, "fleetfed keys publish")
+        type_line(reader, "fleetfed invite gateway --site main --replace")
+        type_line(reader, "fleetfed join main.invitation --dir gateway --run")
+        for identity in tmp_path.glob("board-*/device/identity"):
+            type_line(reader, f"fleetfed-device renew --force --identity {identity}")
+        type_line(reader, "fleetfed-device run --config board-*/device/device.toml")
+
+        type_line(reader, "fleetfed round start --rounds 1")
+        type_line(reader, "fleetfed round watch --until-idle")
+        assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
+        members = json.loads(type_line(reader, "fleetfed members --json"))["members"]
+        assert {row["id"] for row in members if row["role"] == "device"} == set(devices)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mosquitto")
+def test_operator_without_the_key_directory_shuts_a_device_out_and_lets_it_back(tmp_path: Path) -> None:
+    def quarantined() -> str:
+        return type_line(reader, "fleetfed fleet quarantine --json")
+
+    with Reader(tmp_path) as reader:
+        device, *_ = found_fleet(reader, tmp_path, until=5)
+        acl, as_bob = tmp_path / "hub/broker/state/acl", "--config bob/operator.toml"
+        type_line(reader, "fleetfed invite operator bob")
+        type_line(reader, "fleetfed join bob.invitation --dir bob")
+        for _ in range(2):
+            assert "not revoked yet" in type_line(reader, f"fleetfed revoke {device} {as_bob}")
+        assert device in quarantined()
+        wait_until(lambda: f"user {device}\ntopic deny" in acl.read_text())
+        type_line(reader, f"fleetfed revoke --undo {device} {as_bob}")
+        assert device not in quarantined()
+        wait_until(lambda: device not in acl.read_text())
+        type_line(reader, "fleetfed round start --rounds 1")
+        type_line(reader, "fleetfed round watch --until-idle")
+        assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5

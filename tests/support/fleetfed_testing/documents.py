@@ -107,7 +107,14 @@ class Reader:
 
     def stop(self, machine: str) -> None:
         """Stop the services that run with ``--dir machine``."""
-        (process,) = (each for each in self._running if f"--dir {machine} " in str(each.args))
+        self._stop(f"--dir {machine} ")
+
+    def stop_devices(self) -> None:
+        """Stop the process that runs the devices."""
+        self._stop("fleetfed-device run ")
+
+    def _stop(self, words: str) -> None:
+        (process,) = (each for each in self._running if words in str(each.args))
         process.terminate()
         process.wait()
         self._running.remove(process)
@@ -136,7 +143,7 @@ class Reader:
         return ""
 
     def _serve(self, line: str) -> None:
-        log = self._start(line)
+        log = self.start(line)
         self._wait_until(lambda: b"connected to" in log.read_bytes())
 
     def _run(self, line: str) -> str:
@@ -152,7 +159,8 @@ class Reader:
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}{self._logs()}"
         return done.stdout
 
-    def _start(self, line: str) -> Path:
+    def start(self, line: str) -> Path:
+        """Start a command without waiting for it; return the path of its log."""
         path = self._directory / f"{len(list(self._directory.glob('*.log')))}.log"
         with path.open("wb") as log:
             process = subprocess.Popen(
