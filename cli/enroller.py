@@ -8,14 +8,13 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import directory_option, operator_option
+from fleetfed.cli.options import directory_option
 from fleetfed.cloud_coordinator.authority.enrollment.config import SETTINGS, BrokerFiles, load
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.logs import FORMATS
-from fleetfed.shared.trust.expiry import METADATA_DAYS
 from fleetfed.shared.wire.enrollment import MAX_REQUEST
 
 
@@ -107,46 +106,3 @@ def files(out: Path | None, listed: bool, directory: Path, as_json: bool) -> Non
         return
     for path in sorted(found.iterdir()):
         print(path)
-
-
-@enroller_.command(
-    epilog=output.example(
-        "fleetfed enroller publish --config operator.toml", "fleetfed enroller publish --file bundle.bin --days 7"
-    )
-)
-@operator_option("the result is sent to the coordinator immediately")
-@click.option(
-    "--file",
-    "out",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Write the metadata to this file instead of sending it.",
-)
-@click.option(
-    "--days", type=click.IntRange(1, 3650), default=METADATA_DAYS, show_default=True, help="Validity in days."
-)
-@_dir_option
-@output.json_option
-def publish(operator: Path | None, out: Path | None, days: int, directory: Path, as_json: bool) -> None:
-    """Sign the latest revocations as trust metadata and send it to the coordinator.
-
-    Run this command after revocations, or from a timer. Once a member has received this metadata, it requires a copy
-    that has not expired.
-    """
-    from fleetfed.cloud_coordinator.authority.enrollment.authority import sign_metadata
-    from fleetfed.sdk.client.trust_exchange import deliver_bundle
-
-    if operator is None and out is None:
-        raise click.UsageError("specify --config operator.toml or --file FILE")
-    with _open(directory) as enroller:
-        bundle = sign_metadata(enroller, now=unix_ms(), days=days)
-        version = enroller.revocations_version()
-    if out is not None:
-        write_atomic(out, bundle)
-    else:
-        assert operator is not None
-        deliver_bundle(operator, bundle)
-    if as_json:
-        output.print_json({"revocations": version, "file": out})
-        return
-    where = f"was written to {out}" if out is not None else "is now active"
-    print(f"Revocation list {version} {where}; valid for {days} days.")

@@ -292,6 +292,9 @@ class DeviceReceiver:
             return PlanVerdict(floor=floor)
         except RemoteProtocolError as error:
             undecided = (error.reason in RETRYABLE or isinstance(error, TooOldError)) and not self._trust_received
+            # Brokers deliver topics in any order, so the list that the timestamp names may follow the plan.
+            if error.reason is RejectReason.STALE_TRUST and self._verifier.lacks_list:
+                undecided = True
             return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
 
     def _check_node(self, certificate: Certificate, header: SignedHeader, what: str) -> None:

@@ -21,8 +21,6 @@ from fleetfed.shared.trust.verifier import Authority
 
 POLICY: Final = "policy.toml"
 AUTHORITIES: Final = "authorities.toml"
-DIRECTORY: Final = "directory"
-"""Statement of the enrollment service (`wire.trust.Directory`), in msgpack."""
 
 _MOST_HASHES: Final = 1000
 

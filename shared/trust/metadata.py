@@ -8,7 +8,7 @@ The steps run in this order, all with the same ``now``:
    have pushed their versions to the maximum (a fast-forward attack).
 3. *Timestamp*: signed, not older than the current one, not expired. The same version again is accepted as unchanged.
 4. *Snapshot*: the bytes that the timestamp names; signed, not expired; no file that was listed is gone or older.
-5. *Targets*, and the enrollment service's *devices*: what the snapshot names, byte for byte; signed, not expired.
+5. *Targets*: what the snapshot names, byte for byte; signed, not expired.
 6. *Files*: length, then hash; then they are parsed.
 
 A failure changes nothing, except that a newer root counts at once, because it may have removed a stolen key. The broker
@@ -18,7 +18,6 @@ is only a mirror. If it withholds metadata, the timestamp expires, which `Verifi
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
 
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -28,10 +27,8 @@ from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timesta
 from fleetfed.shared.trust.verifier import Authority, Trust
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.limits import KIB
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, Directory, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, TrustBundle
 
-_MAX_DIRECTORY: Final = KIB
 _Part = Metadata[Root] | Metadata[Targets] | Metadata[Snapshot] | Metadata[Timestamp]
 
 
@@ -141,7 +138,7 @@ class TrustSet:
             # The coordinator has not signed yet, or its keys were rotated since. The owners' metadata is still valid.
             targets = tuf.parse(Targets, bundle.targets)
             tuf.verify(targets, self._root.signed, Targets.type)
-            self._current, self.trust = None, self._trust(bundle, targets, None, None)
+            self._current, self.trust = None, self._trust(bundle, targets, None)
         self.bundle = data
 
     # --- Everything else ----------------------------------------------------------------------------------------------
@@ -172,40 +169,24 @@ class TrustSet:
                 _not_older(f"{name} listed in the snapshot", listed[name].version, meta.version)
         _check_expiry(snapshot, "snapshot", now)
 
-        targets = self._listed(snapshot, tuf.TARGETS_META, bundle.targets, root, Targets.type, now)
-        devices = None
-        if tuf.keys_of(targets.signed, tuf.DEVICES) and tuf.DEVICES_META in listed:
-            devices = self._listed(snapshot, tuf.DEVICES_META, bundle.devices, targets.signed, tuf.DEVICES, now)
+        targets = self._targets(snapshot, bundle.targets, now)
         current = _Current(timestamp, snapshot)
-        return current, self._trust(bundle, targets, devices, current)
+        return current, self._trust(bundle, targets, current)
 
-    def _listed(
-        self,
-        snapshot: Metadata[Snapshot],
-        name: str,
-        data: bytes,
-        by: Root | Targets,
-        role: str,
-        now: int | None,
-    ) -> Metadata[Targets]:
-        """Metadata that the snapshot lists."""
+    def _targets(self, snapshot: Metadata[Snapshot], data: bytes, now: int | None) -> Metadata[Targets]:
+        """Return the targets, if they are the ones that the snapshot lists."""
+        name = tuf.TARGETS_META
         meta = snapshot.signed.meta.get(name)
         if meta is None:
             raise bad(f"the snapshot does not list {name}")
         tuf.check_file(meta, data, name)
         targets = tuf.parse(Targets, data)
-        tuf.verify(targets, by, role)
+        tuf.verify(targets, self._root.signed, Targets.type)
         _same(name, targets.signed.version, meta.version)
-        _check_expiry(targets, role, now)
+        _check_expiry(targets, Targets.type, now)
         return targets
 
-    def _trust(
-        self,
-        bundle: TrustBundle,
-        targets: Metadata[Targets],
-        devices: Metadata[Targets] | None,
-        current: _Current | None,
-    ) -> Trust:
+    def _trust(self, bundle: TrustBundle, targets: Metadata[Targets], current: _Current | None) -> Trust:
         for path, target in targets.signed.targets.items():
             if path not in bundle.files:
                 raise bad(f"{path} is missing")
@@ -215,18 +196,17 @@ class TrustSet:
             Root.type: self._root,
             Targets.type: targets,
         }
-        issued = 0
+        issued = revocations = 0
         if current is not None:
             parts |= {Snapshot.type: current.snapshot, Timestamp.type: current.timestamp}
             issued = _issued(current.timestamp)
-        if devices is not None:
-            parts[tuf.DEVICES] = devices
+            revocations = _revocations(current.timestamp)
         expiries = {name: tuf.millis(part.signed.expires) for name, part in parts.items()}
         return Trust(
             policy=policy,
             authorities=authorities,
             coordinators=frozenset(tuf.keys_of(targets.signed, tuf.ROUNDS)),
-            directory=_directory(devices, bundle) if devices is not None else None,
+            revocations=revocations,
             versions={name: part.signed.version for name, part in parts.items()},
             expiries=expiries,
             expires=min(expiries.values()) if current is not None else 0,
@@ -274,6 +254,12 @@ def _issued(timestamp: Metadata[Timestamp]) -> int:
     return at if type(at) is int and 0 <= at <= tuf.millis(timestamp.signed.expires) else 0
 
 
+def _revocations(timestamp: Metadata[Timestamp]) -> int:
+    """Return the version of the revocation list that the timestamp names; 0 if it names no valid one."""
+    version = timestamp.signed.unrecognized_fields.get(tuf.REVOCATIONS, 0)
+    return version if type(version) is int else 0
+
+
 def parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...], str]:
     """Return the `Trust` fields ``policy``, ``authorities`` and ``too_old`` from a bundle's files.
 
@@ -291,11 +277,3 @@ def parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...],
     except (ConfigError, UnicodeDecodeError) as error:
         raise bad(str(error)) from error
     return policy, authorities, too_old
-
-
-def _directory(devices: Metadata[Targets], bundle: TrustBundle) -> Directory:
-    target, data = devices.signed.targets.get(files.DIRECTORY), bundle.files.get(files.DIRECTORY)
-    if target is None or data is None:
-        raise bad(f"{files.DIRECTORY} is missing")
-    tuf.check_file(target, data, files.DIRECTORY)
-    return codec.decode(Directory, data, limit=_MAX_DIRECTORY)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-WARN_BEFORE: Final = {"root": NOTICE, "targets": NOTICE, "devices": NOTICE, "snapshot": DAY, "timestamp": 0}
+WARN_BEFORE: Final = {"root": NOTICE, "targets": NOTICE, "snapshot": DAY, "timestamp": 0}
 """Time before a role's expiry at which warnings begin, in milliseconds; the coordinator renews the last two itself."""
 
 
@@ -155,7 +155,6 @@ def _warning(role: str, left: int) -> str:
     remedy = {
         "root": "run `fleetfed keys renew`",
         "targets": "run `fleetfed keys renew`",
-        "devices": "run `fleetfed enroller publish` on the enrollment service's machine",
     }.get(role, "check that the coordinator is running and that the broker delivers its messages")
     days = (
         f"expires in {left / DAY:.1f} days"

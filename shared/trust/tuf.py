@@ -28,12 +28,11 @@ NAME: Final = "x-fleetfed-name"
 """Field of a key: what people call it."""
 ISSUED: Final = "x-fleetfed-issued"
 """Field of a timestamp: when it was signed, in unix milliseconds."""
+REVOCATIONS: Final = "x-fleetfed-revocations"
+"""Field of a timestamp: the version of the coordinator's revocation list; 0 for none."""
 TARGETS_META: Final = "targets.json"
-DEVICES_META: Final = "devices.json"
 ROUNDS: Final = "rounds"
 """The delegation whose keys are the coordinators'."""
-DEVICES: Final = "devices"
-"""The delegation whose keys are the enrollment services'."""
 
 _MAX_VERSION: Final = 2**63 - 1
 

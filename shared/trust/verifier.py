@@ -37,7 +37,6 @@ from fleetfed.shared.wire.envelope import (
 )
 from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Manifest, Plan, Revocations
-from fleetfed.shared.wire.trust import Directory
 
 T = TypeVar("T")
 
@@ -85,7 +84,7 @@ class Trust:
         policy: the minimum requirements for every plan.
         authorities: whose certificates count; empty for the pinned authority's alone.
         coordinators: the keys that may act as coordinator.
-        directory: the enrollment service's metadata, or None without one.
+        revocations: the version of the revocation list that the timestamp names; 0 for none.
         versions, expiries: each role's version, and its expiry in unix milliseconds.
         expires: when the first of them expires; 0 if this is not known to be current.
         issued: when the timestamp was signed.
@@ -96,7 +95,7 @@ class Trust:
     policy: Policy = field(default_factory=Policy)
     authorities: tuple[Authority, ...] = ()
     coordinators: frozenset[KeyId] = frozenset()
-    directory: Directory | None = None
+    revocations: int = 0
     versions: dict[str, int] = field(default_factory=dict)
     expiries: dict[str, int] = field(default_factory=dict)
     expires: int = 0
@@ -152,6 +151,16 @@ class Verifier:
     def revocations(self) -> Revocations:
         """The current list."""
         return self._revocations
+
+    @property
+    def list_version(self) -> int:
+        """The version of the current revocation list; 0 for none."""
+        return self._revocations.version if self.has_list else 0
+
+    @property
+    def lacks_list(self) -> bool:
+        """Whether the timestamp names a newer revocation list, which is still on its way or is being withheld."""
+        return self._trust is not None and self.list_version < self._trust.revocations
 
     @property
     def authorities(self) -> frozenset[Authority]:
@@ -312,11 +321,10 @@ class Verifier:
                 RejectReason.STALE_TRUST,
                 f"the trust metadata expired on {until} (this machine's clock reads {format_time(own)})",
             )
-        directory = self._trust.directory
-        if directory is not None and self._revocations.version < directory.revocations:
+        if self.lacks_list:
             raise RemoteProtocolError(
                 RejectReason.STALE_TRUST,
-                f"the trust metadata requires revocation list v{directory.revocations}, which has not arrived",
+                f"the trust metadata requires revocation list v{self._trust.revocations}, which has not arrived",
             )
         check_plan(plan, self.policy)
 

@@ -30,8 +30,7 @@ class TrustBundle:
         roots: every version of the root, in order: ``roots[n]`` is version n + 1.
         targets: what the fleet's owners allow; signed by keys that are not online.
         snapshot, timestamp: what is current, and until when; empty only before the coordinator has signed them.
-        devices: the enrollment service's own word; empty where no such service is delegated to.
-        files: what ``targets`` and ``devices`` name by hash, such as the policy.
+        files: what ``targets`` names by hash, such as the policy.
         format: of the program that put the bundle together.
     """
 
@@ -39,17 +38,5 @@ class TrustBundle:
     targets: Annotated[bytes, Length(1, MAX_PART)]
     snapshot: Part = b""
     timestamp: Part = b""
-    devices: Part = b""
     files: Annotated[dict[Annotated[str, Length(1, 64)], Part], Length(0, 16)] = field(default_factory=dict)
     format: Count = FORMAT
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Directory:
-    """The version of the enrollment service's revocation list. The ``devices`` metadata contains its hash.
-
-    Attributes:
-        revocations: version of the latest revocation list; whoever has an older one is being kept from it.
-    """
-
-    revocations: Count = 0

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.enrollment import NOW, EnrollmentHarness
+from fleetfed_testing.enrollment import EnrollmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared, running
 from fleetfed_testing.waiting import eventually
 
@@ -219,7 +219,7 @@ def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp
     service.enroller.close()
     backup = register.read_bytes()
     service.enroller = Enroller(service.settings)
-    first, version = service.enroll("d-1").certificate.serial, service.enroller.next_metadata(now=NOW)
+    first = service.enroll("d-1").certificate.serial
     service.enroller.close()
     rejected: dict[str, set[str]] = {}
     for path in corrupted(state, tmp_path / "kept"):
@@ -236,4 +236,3 @@ def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp
     register.write_bytes(backup)
     with closing(Enroller(service.settings)) as service.enroller:
         assert service.enroll("d-2").certificate.serial > first
-        assert service.enroller.next_metadata(now=NOW + 1000) > version

@@ -68,7 +68,7 @@ def test_every_alert_fires_on_its_trigger_series_and_not_on_healthy_data(tmp_pat
 
 @pytest.mark.needs("promtool")
 def test_trust_expiry_alert_fires_60_days_ahead(tmp_path: Path) -> None:
-    series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="devices"}'
+    series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="targets"}'
     cases = [("FleetfedTrustExpires", {series: f"{days * 86400}x200"}, fires) for days, fires in ((61, 0), (60, 1))]
     done = _replay(tmp_path, cases)
     assert done.returncode == 0, done.stdout + done.stderr

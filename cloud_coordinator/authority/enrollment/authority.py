@@ -13,21 +13,15 @@ from typing import Final
 
 from fleetfed.broker.inventory import render_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import REVOCATIONS, Enroller
-from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, Network
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
-from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.tuf import Targets
-from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Revocations
-from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
 
 INVENTORY: Final = "inventory.toml"
 BUNDLE: Final = "bundle-site.crt"
@@ -86,36 +80,3 @@ def import_files(enroller: Enroller, found: Mapping[str, bytes], *, now: int) ->
         )
     for name, data in found.items():
         write_atomic(enroller.settings.authority / name, data)
-
-
-def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
-    """Sign the service's part of the trust metadata, and return it together with the owners' part.
-
-    It is the ``devices`` delegation of TUF and names the latest revocation list, so that a member notices if that list
-    is withheld. The coordinator signs both parts as current.
-
-    Args:
-        enroller: the service that signs.
-        now: unix milliseconds.
-        days: validity in days.
-
-    Raises:
-        ConfigError: the owners' part was not imported, or does not list this service.
-    """
-    path = enroller.settings.authority / OWNERS
-    if not path.exists():
-        raise ConfigError(f"{path} does not exist. Run `fleetfed keys publish`")
-    try:
-        bundle = codec.decode(TrustBundle, path.read_bytes(), limit=MAX_BUNDLE)
-        listed = tuf.keys_of(tuf.parse(Targets, bundle.targets).signed, tuf.DEVICES)
-    except RemoteProtocolError as error:
-        raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
-    if enroller.identity.key.id not in listed:
-        raise ConfigError(
-            "the trust metadata does not list this service yet. Ask the owners to run `fleetfed keys sign`, then run "
-            "`fleetfed keys publish`"
-        )
-    latest = Directory(revocations=enroller.revocations_version())
-    metadata, data = authoring.devices(enroller.next_metadata(now=now), now + days * DAY, latest)
-    tuf.sign(metadata, enroller.identity.key)
-    return codec.encode(replace(bundle, devices=metadata.to_bytes(), files={**bundle.files, files.DIRECTORY: data}))

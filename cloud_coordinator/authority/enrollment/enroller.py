@@ -534,16 +534,6 @@ class Enroller:
             latest = {each.device: each for each in self._store.certificates()}
             return [(device, latest[device.id]) for device in self._store.devices()]
 
-    def revocations_version(self) -> int:
-        """Return the version of the revocation list that was signed last; 0 for none."""
-        signed = self.revocations()
-        return 0 if signed is None else _list_in(signed).version
-
-    def next_metadata(self, *, now: int) -> int:
-        """Return a version for the service's next signed metadata, which follows the clock to survive a restore."""
-        with self._writing():
-            return self._count("directory", now // 1000)
-
     def tidy(self, *, now: int) -> None:
         """Delete answers, tokens and certificates that no device can need any more."""
         with self._writing():

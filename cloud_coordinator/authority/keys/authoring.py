@@ -8,7 +8,7 @@ from typing import Final
 
 from tuf.api.metadata import DelegatedRole, Delegations
 
-from fleetfed.shared.trust import files, tuf
+from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.tuf import (
     Ed25519Key,
     Metadata,
@@ -20,8 +20,6 @@ from fleetfed.shared.trust.tuf import (
     Targets,
     Timestamp,
 )
-from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.trust import Directory
 
 HASHES: Final = ["sha256"]
 
@@ -54,12 +52,7 @@ def root(version: int, expires: int, roles: Mapping[str, Signers]) -> Metadata[R
 
 
 def targets(
-    version: int,
-    expires: int,
-    named: Mapping[str, bytes],
-    *,
-    rounds: Sequence[Ed25519Key],
-    devices: Sequence[Ed25519Key],
+    version: int, expires: int, named: Mapping[str, bytes], *, rounds: Sequence[Ed25519Key]
 ) -> Metadata[Targets]:
     """Create the owners' targets metadata.
 
@@ -68,33 +61,17 @@ def targets(
         expires: unix milliseconds.
         named: content of the listed files, by name.
         rounds: keys of the coordinators.
-        devices: keys of the enrollment services; empty for no such delegation.
     """
     # TUF requires paths for every delegation, although no member fetches a file of `rounds`.
-    groups = {tuf.ROUNDS: (rounds, ["rounds/*"])}
-    if devices:
-        groups[tuf.DEVICES] = (devices, [files.DIRECTORY])
+    role = DelegatedRole(tuf.ROUNDS, [key.keyid for key in rounds], 1, True, paths=["rounds/*"])
     return Metadata(
         Targets(
             version=version,
             expires=tuf.moment(expires),
             targets={path: TargetFile.from_data(path, data, HASHES) for path, data in named.items()},
-            delegations=Delegations(
-                {key.keyid: key for keys, _ in groups.values() for key in keys},
-                {
-                    name: DelegatedRole(name, [key.keyid for key in keys], 1, True, paths=paths)
-                    for name, (keys, paths) in groups.items()
-                },
-            ),
+            delegations=Delegations({key.keyid: key for key in rounds}, {tuf.ROUNDS: role}),
         )
     )
-
-
-def devices(version: int, expires: int, directory: Directory) -> tuple[Metadata[Targets], bytes]:
-    """Create the enrollment service's delegated targets, and the file that they list (`files.DIRECTORY`)."""
-    data = codec.encode(directory)
-    named = {files.DIRECTORY: TargetFile.from_data(files.DIRECTORY, data, HASHES)}
-    return Metadata(Targets(version=version, expires=tuf.moment(expires), targets=named)), data
 
 
 def snapshot(version: int, expires: int, parts: Mapping[str, bytes]) -> Metadata[Snapshot]:
@@ -111,13 +88,21 @@ def snapshot(version: int, expires: int, parts: Mapping[str, bytes]) -> Metadata
     )
 
 
-def timestamp(version: int, expires: int, current: bytes, *, issued: int) -> Metadata[Timestamp]:
-    """Create the timestamp metadata for the bytes of the current snapshot."""
+def timestamp(version: int, expires: int, current: bytes, *, issued: int, revocations: int) -> Metadata[Timestamp]:
+    """Create the timestamp metadata for the current snapshot.
+
+    Args:
+        version: version number of the timestamp.
+        expires: unix milliseconds.
+        current: bytes of the current snapshot.
+        issued: unix milliseconds.
+        revocations: version of the current revocation list; 0 for none.
+    """
     return Metadata(
         Timestamp(
             version=version,
             expires=tuf.moment(expires),
             snapshot_meta=MetaFile.from_data(tuf.parse(Snapshot, current).signed.version, current, HASHES),
-            unrecognized_fields={tuf.ISSUED: issued},
+            unrecognized_fields={tuf.ISSUED: issued, tuf.REVOCATIONS: revocations},
         )
     )

@@ -7,6 +7,7 @@ have seen. All metadata is verified as a member would before it is published.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -14,7 +15,7 @@ from typing import Final, TypeVar
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust import files, tuf
+from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.metadata import parse_files
@@ -39,13 +40,17 @@ class OnlineTrust:
         store: keeps the current metadata.
         identity: identity of the coordinator, with the pinned root.
         directory: identity directory, which has the keys of timestamp and snapshot.
+        revocations: returns the version of the coordinator's revocation list, which each timestamp names; 0 for none.
 
     Raises:
         ConfigError: a key is corrupt.
     """
 
-    def __init__(self, store: TrustStore, identity: Identity, directory: Path) -> None:
+    def __init__(
+        self, store: TrustStore, identity: Identity, directory: Path, *, revocations: Callable[[], int] = lambda: 0
+    ) -> None:
         self.store = store
+        self._revocations = revocations
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
         self._parts = _decode(self.store.kept or identity.bundle)
@@ -71,20 +76,16 @@ class OnlineTrust:
         return self.offer(self._initial, now=now) if self.is_behind(self._initial) else self.renew(now=now)
 
     def is_behind(self, data: bytes) -> bool:
-        """Return whether a bundle claims a newer part of the owners or of the enrollment service; `offer` verifies it.
+        """Return whether a bundle claims a newer root or newer targets; `offer` verifies it.
 
         Raises:
             RemoteProtocolError: it does not parse.
         """
         offered, held = _decode(data), self._parts
-        devices = bool(offered.devices) and (not held.devices or _version(offered.devices) > _version(held.devices))
-        return devices or _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
+        return _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
 
     def offer(self, data: bytes, *, now: int) -> bool:
-        """Accept metadata from the owners or the enrollment service, sign it as current, and activate it.
-
-        Roots, targets and the enrollment service's targets are each accepted if they are newer: the enrollment service
-        may have older targets than this coordinator, and the owners do not have the service's.
+        """Accept metadata from the owners, sign it as current, and activate it.
 
         Args:
             data: a `TrustBundle`; its snapshot and timestamp are ignored.
@@ -99,18 +100,11 @@ class OnlineTrust:
             new = replace(new, roots=old.roots)
         if new.roots[: len(old.roots)] != old.roots:
             raise tuf.bad("the root metadata belongs to a different fleet")
-        newer = bool(new.devices) and (not old.devices or _version(new.devices) >= _version(old.devices))
         if _version(new.targets) < _version(old.targets):
-            if not newer:
-                raise tuf.bad(
-                    f"the targets metadata (version {_version(new.targets)}) is older than the active version "
-                    f"({_version(old.targets)})"
-                )
-            directory = {path: data for path, data in new.files.items() if path == files.DIRECTORY}
-            new = replace(new, targets=old.targets, files={**old.files, **directory})
-        if not newer:
-            kept = {path: data for path, data in old.files.items() if path == files.DIRECTORY}
-            new = replace(new, devices=old.devices, files={**new.files, **kept})
+            raise tuf.bad(
+                f"the targets metadata (version {_version(new.targets)}) is older than the active version "
+                f"({_version(old.targets)})"
+            )
         if unknown := parse_files(new.files)[2]:
             raise tuf.bad(f"the coordinator is too old to understand {unknown}. Upgrade it first")
         return self._sign(new, now, fresh=True)
@@ -133,17 +127,17 @@ class OnlineTrust:
         snapshot_before = _signed_by(snapshot_key, self._snapshot())
         if fresh or snapshot_before is None or _needs_renewal(snapshot_before, SNAPSHOT_LIFETIME, now):
             listed = {tuf.TARGETS_META: parts.targets}
-            if parts.devices:
-                listed[tuf.DEVICES_META] = parts.devices
             made = authoring.snapshot(_next(snapshot_before, now), now + SNAPSHOT_LIFETIME, listed)
             tuf.sign(made, snapshot_key)
             snapshot = made.to_bytes()
-        elif before is None or _needs_renewal(before, TIMESTAMP_LIFETIME, now):
+        elif before is None or _needs_renewal(before, TIMESTAMP_LIFETIME, now) or self._names_another_list():
             snapshot = parts.snapshot
         else:
             self.due = tuf.millis(before.signed.expires) - TIMESTAMP_LIFETIME // 2
             return False
-        stamp = authoring.timestamp(_next(before, now), now + TIMESTAMP_LIFETIME, snapshot, issued=now)
+        stamp = authoring.timestamp(
+            _next(before, now), now + TIMESTAMP_LIFETIME, snapshot, issued=now, revocations=self._revocations()
+        )
         tuf.sign(stamp, timestamp_key)
         signed = replace(parts, snapshot=snapshot, timestamp=stamp.to_bytes())
         data = codec.encode(signed)
@@ -153,6 +147,11 @@ class OnlineTrust:
         self._parts = signed
         self.due = now + TIMESTAMP_LIFETIME // 2
         return True
+
+    def _names_another_list(self) -> bool:
+        """Return whether the timestamp names another revocation list than the current one, as after a restore."""
+        trust = self.store.trust
+        return trust is not None and trust.revocations != self._revocations()
 
     def _timestamp(self) -> Metadata[Timestamp] | None:
         return tuf.parse(Timestamp, self._parts.timestamp) if self._parts.timestamp else None

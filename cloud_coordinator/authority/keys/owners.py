@@ -49,7 +49,6 @@ class OnlineServices:
     """The online services that the metadata lists: names and public keys."""
 
     coordinators: Mapping[str, bytes]
-    enrollers: Mapping[str, bytes]
     authorities: Mapping[str, Authority]
 
 
@@ -137,13 +136,7 @@ class Owners:
         first = authoring.root(1, now + METADATA_DAYS * DAY, signers)
         tuf.sign(first, *(private[name] for name in names[Root.type]))
         named = _files(policy, online.authorities)
-        word = authoring.targets(
-            1,
-            now + METADATA_DAYS * DAY,
-            named,
-            rounds=_public(online.coordinators),
-            devices=_public(online.enrollers),
-        )
+        word = authoring.targets(1, now + METADATA_DAYS * DAY, named, rounds=_public(online.coordinators))
         tuf.sign(word, *(private[name] for name in names[Targets.type]))
         for path, data in named.items():
             write_atomic(directory / path, data)
@@ -163,6 +156,12 @@ class Owners:
     def next_policy(self) -> Policy:
         """Return the staged policy, or the current one if none is staged."""
         return files.parse_policy(self._staged_or(files.POLICY).decode())
+
+    @property
+    def authorities(self) -> tuple[Authority, ...]:
+        """Return the keys whose certificates count under the current targets."""
+        text = self._read(files.AUTHORITIES).decode()
+        return files.parse_signed(files.build_authorities, text, where=str(self.directory / files.AUTHORITIES))[0]
 
     @property
     def online_keys(self) -> list[Path]:
@@ -204,12 +203,11 @@ class Owners:
             named[files.POLICY] = render_policy(policy).encode()
         if online is not None:
             named[files.AUTHORITIES] = render_authorities(dict(online.authorities)).encode()
-            rounds, devices = _public(online.coordinators), _public(online.enrollers)
+            rounds = _public(online.coordinators)
         else:
             rounds = list(tuf.keys_of(before.signed, tuf.ROUNDS).values())
-            devices = list(tuf.keys_of(before.signed, tuf.DEVICES).values())
         version = self.targets.signed.version + 1
-        word = authoring.targets(version, now + days * DAY, named, rounds=rounds, devices=devices)
+        word = authoring.targets(version, now + days * DAY, named, rounds=rounds)
         for path, data in named.items():
             write_atomic(self.directory / "staged" / path, data)
         write_atomic(self.directory / "staged" / "targets.json", word.to_bytes())
@@ -217,15 +215,19 @@ class Owners:
     def lists(self, online: OnlineServices) -> bool:
         """Return whether the staged targets, or else the current ones, list exactly these services."""
         word = self.staged(Targets) or self.targets
-        ids = [{key.keyid for key in _public(each)} for each in (online.coordinators, online.enrollers)]
-        listed = [{key.keyid for key in tuf.keys_of(word.signed, role).values()} for role in (tuf.ROUNDS, tuf.DEVICES)]
+        ids = {key.keyid for key in _public(online.coordinators)}
+        listed = {key.keyid for key in tuf.keys_of(word.signed, tuf.ROUNDS).values()}
         same = self._staged_or(files.AUTHORITIES) == render_authorities(dict(online.authorities)).encode()
         return ids == listed and same
 
     def changes_services(self) -> bool:
         """Return whether staged targets list other online services than the current ones."""
         staged = self.staged(Targets)
-        return staged is not None and staged.signed.delegations != self.targets.signed.delegations
+        if staged is None:
+            return False
+        if staged.signed.delegations != self.targets.signed.delegations:
+            return True
+        return self._staged_or(files.AUTHORITIES) != self._read(files.AUTHORITIES)
 
     def stage_root(
         self,

@@ -36,11 +36,10 @@ def owners_of(keyring: Keyring) -> Owners:
 def online_of(keyring: Keyring) -> OnlineServices:
     """Return the online services that the registry lists."""
     coordinators = {each.id: each.public_key for each in keyring.online(MemberRole.COORDINATOR)}
-    enrollers = {each.id: each.public_key for each in keyring.online(MemberRole.ENROLLER)}
     offline, *services = keyring.authorities()
-    names = {public: name for name, public in enrollers.items()}
+    names = {each.public_key: each.id for each in keyring.online(MemberRole.ENROLLER)}
     authorities = {OFFLINE_AUTHORITY: offline} | {names[each.public_key]: each for each in services}
-    return OnlineServices(coordinators=coordinators, enrollers=enrollers, authorities=authorities)
+    return OnlineServices(coordinators=coordinators, authorities=authorities)
 
 
 def make_trust(

@@ -13,6 +13,7 @@ from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.expiry import NOTICE, Expiry
 from fleetfed.shared.trust.store import WARN_BEFORE
 from fleetfed.shared.trust.tuf import Root, Targets
+from fleetfed.shared.wire.envelope import key_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,11 +58,10 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
         versions, expiries = live.versions, live.expiries
-        for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
+        for role in (tuf.Snapshot.type, tuf.Timestamp.type):
             if role in expiries:
                 expires = expiries[role]
-                remedy = "fleetfed enroller publish" if role == tuf.DEVICES else "check that the coordinator is running"
-                warning = "" if expires - now > WARN_BEFORE[role] else remedy
+                warning = "" if expires - now > WARN_BEFORE[role] else "check that the coordinator is running"
                 found.append(_row(owners, role, versions[role], expires, now, warning))
         behind = [role for role in OFFLINE if versions.get(role, 0) < _version(owners, role)]
         if behind:
@@ -75,11 +75,15 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
 def _certificates(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
     roles, expiries = {member.serial: member.role.value for member in keyring.members}, keyring.expiries()
     unlisted = set()
-    for role, delegation in ((MemberRole.COORDINATOR, tuf.ROUNDS), (MemberRole.ENROLLER, tuf.DEVICES)):
+    listed = {
+        MemberRole.COORDINATOR: set(tuf.keys_of(owners.targets.signed, tuf.ROUNDS)),
+        MemberRole.ENROLLER: {key_id(each.public_key) for each in owners.authorities},
+    }
+    for role, keys in listed.items():
         for service in keyring.online(role):
             if (expiry := Expiry(name=service.id, at=service.not_after, serial=service.serial)) not in expiries:
                 expiries.append(expiry)
-            if service.key_id not in tuf.keys_of(owners.targets.signed, delegation):
+            if service.key_id not in keys:
                 unlisted.add(service.serial)
     found = []
     for each in expiries:
@@ -99,9 +103,8 @@ def _certificates(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus
 
 
 def _row(owners: Owners, role: str, version: int, expires: int, now: int, warning: str) -> RoleStatus:
-    signer = owners.targets.signed if role == tuf.DEVICES else owners.root.signed
-    keys = tuple(key.name for key in tuf.keys_of(signer, role).values())
-    threshold = owners.root.signed.roles[role].threshold if role in owners.root.signed.roles else 1
+    keys = tuple(key.name for key in tuf.keys_of(owners.root.signed, role).values())
+    threshold = owners.root.signed.roles[role].threshold
     return RoleStatus(
         role=role,
         version=version,

@@ -50,7 +50,7 @@ class TrustPublisher:
         """When to call `timer`, in unix milliseconds, or None."""
         self.store = TrustStore(state / "trust.bin", identity, verifier)
         """The active metadata."""
-        self._online = OnlineTrust(self.store, identity, directory)
+        self._online = OnlineTrust(self.store, identity, directory, revocations=lambda: verifier.list_version)
 
     def start(self) -> None:
         """Re-sign the metadata if that is due. Call this before the first message is verified.
@@ -80,7 +80,7 @@ class TrustPublisher:
             self._publish(self._online.bundle)
 
     def offer(self, bundle: bytes) -> TrustFacts:
-        """Accept metadata that the owners or the enrollment service signed, and publish it; return the new status.
+        """Accept metadata that the owners signed, and publish it; return the new status.
 
         Raises:
             ConfigError: Keys are missing.

@@ -229,3 +229,16 @@ def test_gateway_cannot_raise_the_fraction_above_the_sites_limit(secure: bool) -
     for own, expected in ((1.0, limit), (0.0, 0.0)):
         event = receiver()._receive_plan(with_fraction(message.encode(), 1.0, own), NOW)
         assert event.plan.plan.eligibility.fraction == expected
+
+
+def test_a_plan_waits_for_the_revocation_list_that_the_timestamp_names() -> None:
+    assert FLEET.trust.trust is not None
+    verifier = FLEET.verifier()
+    verifier.install(dataclasses.replace(FLEET.trust.trust, revocations=2))
+    device: Any = DeviceReceiver(verifier, DEVICE.certificate, on_revocations=lambda _: None)
+    device.receive(f"{ROOT}/b/trust", FLEET.trust.bundle, NOW)
+    verdict = device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict
+    assert (verdict.reason, verdict.undecided) == (RejectReason.STALE_TRUST, True)
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2)), NOW)
+    ((topic, payload),) = device.take_ready()
+    assert device.receive(topic, payload, NOW).verdict.reason is None

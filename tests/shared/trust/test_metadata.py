@@ -23,7 +23,7 @@ from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
-from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
 
 BAD, STALE = RejectReason.BAD_METADATA, RejectReason.STALE_TRUST
 
@@ -44,11 +44,11 @@ def rejected(trust: TrustSet, data: bytes, reason: RejectReason = BAD, *, now: i
     assert (trust.root, trust.bundle, trust.trust) == before
 
 
-def listing(owners: Owners, targets: bytes, devices: bytes = b"", **changes: Any) -> bytes:
+def listing(owners: Owners, targets: bytes, **changes: Any) -> bytes:
     """A bundle whose snapshot and timestamp name these parts."""
-    snapshot = owners.snapshot(targets, devices, [owners.snapshot_key])
+    snapshot = owners.snapshot(targets, [owners.snapshot_key])
     timestamp = owners.timestamp(snapshot, [owners.timestamp_key])
-    return owners.bundle(targets=targets, devices=devices, snapshot=snapshot, timestamp=timestamp, **changes)
+    return owners.bundle(targets=targets, snapshot=snapshot, timestamp=timestamp, **changes)
 
 
 def test_bundle_provides_policy_coordinators_authorities_and_expiry() -> None:
@@ -315,7 +315,7 @@ def test_expired_snapshot_is_rejected() -> None:
     rejected(trust, owners.bundle(), STALE)
 
 
-# --- Targets, devices, files ------------------------------------------------------------------------------------------
+# --- Targets and files ------------------------------------------------------------------------------------------------
 
 
 def test_old_policy_replayed_under_a_new_timestamp_is_rejected() -> None:
@@ -326,7 +326,7 @@ def test_old_policy_replayed_under_a_new_timestamp_is_rejected() -> None:
     trust = member(owners)
     owners.next()
     owners.versions["targets"] = 1
-    snapshot = owners.snapshot(weak.targets, b"", [owners.snapshot_key])
+    snapshot = owners.snapshot(weak.targets, [owners.snapshot_key])
     timestamp = owners.timestamp(snapshot, [owners.timestamp_key])
     rejected(trust, codec.encode(replace(weak, snapshot=snapshot, timestamp=timestamp)))
 
@@ -375,35 +375,11 @@ def test_expired_targets_metadata_is_rejected() -> None:
     rejected(trust, owners.bundle(), STALE)
 
 
-def test_devices_metadata_must_be_unexpired_and_signed_by_the_enroller() -> None:
-    owners = Owners(enroller=key("enroller"), directory=Directory(revocations=2))
-    trust = member(owners)
-    assert trust.trust is not None
-    assert trust.trust.directory == owners.directory
-    owners.directory = Directory(revocations=3)
-    owners.next("devices")
-    rejected(trust, owners.bundle(signers={"devices": [owners.timestamp_key]}))
-    owners.days["devices"] = 0
-    rejected(trust, owners.bundle(), STALE)
-    owners.days["devices"] = 7
-    assert trust.update(owners.bundle(), now=NOW)
-    assert trust.trust.directory == owners.directory
-
-
-@pytest.mark.parametrize("directory", [None, codec.encode(Directory(revocations=1))])
-def test_withheld_or_outdated_device_directory_is_rejected(directory: bytes | None) -> None:
-    owners = Owners(enroller=key("enroller"), directory=Directory(revocations=2))
-    named = owners.files() | ({files.DIRECTORY: directory} if directory else {})
-    rejected(TrustSet(owners.roots[0]), owners.bundle(files=named))
-
-
-@pytest.mark.parametrize("delegated", [False, True])
-def test_devices_metadata_is_ignored_unless_delegated_and_in_the_snapshot(delegated: bool) -> None:
-    owners = Owners(enroller=key("enroller") if delegated else None)
-    trust, devices = TrustSet(owners.roots[0]), b"" if delegated else owners.devices([key("enroller")])
-    assert trust.update(listing(owners, owners.parts().targets, devices), now=NOW)
-    assert trust.trust is not None
-    assert trust.trust.directory is None
+@pytest.mark.parametrize(("named", "version"), [(3, 3), ("3", 0), (True, 0), (None, 0)])
+def test_timestamp_names_a_revocation_list_only_with_an_integer(named: object, version: int) -> None:
+    trust = member(Owners(revocations=named)).trust
+    assert trust is not None
+    assert trust.revocations == version
 
 
 def test_files_not_listed_in_targets_are_ignored() -> None:
@@ -415,7 +391,7 @@ def test_files_not_listed_in_targets_are_ignored() -> None:
 
 
 def test_trust_expires_at_the_earliest_metadata_expiry() -> None:
-    owners = Owners(days={"root": 365, "targets": 2, "snapshot": 7, "timestamp": 3, "devices": 7})
+    owners = Owners(days={"root": 365, "targets": 2, "snapshot": 7, "timestamp": 3})
     trust = member(owners).trust
     assert trust is not None
     assert trust.expires == NOW + 2 * DAY
@@ -568,7 +544,7 @@ def test_arbitrary_bytes_are_rejected_as_a_bundle(data: bytes) -> None:
 
 
 def test_bundle_with_ten_root_rotations_fits_the_size_limit() -> None:
-    owners = Owners(enroller=key("enroller"))
+    owners = Owners()
     for generation in range(2, 12):
         owners.root_keys = keys("root", generation=generation)
         owners.root_()

@@ -24,7 +24,7 @@ from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, Revocations, RoundEnd
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, Directory
+from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
 
 def member(owners: Owners, name: str, role: Role = Role.DEVICE, *, bundle: bytes = b"") -> Identity:
@@ -116,14 +116,15 @@ def test_plan_is_rejected_after_timestamp_expiry_until_trust_is_refreshed(tmp_pa
     verifier.check_plan(plan(), now=owners.now)
 
 
-def test_plan_is_rejected_while_the_revocation_list_is_withheld(tmp_path: Path) -> None:
-    owners = Owners(enroller=key("enroller"), directory=Directory(revocations=4))
+@pytest.mark.parametrize("version", [1, 4])
+def test_plan_is_rejected_while_the_revocation_list_is_withheld(tmp_path: Path, version: int) -> None:
+    owners = Owners(revocations=version)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_plan(plan(), now=NOW)
     assert error.value.reason is RejectReason.STALE_TRUST
-    verifier.revoke(Revocations(version=4))
+    verifier.revoke(Revocations(version=version))
     verifier.check_plan(plan(), now=NOW)
 
 
@@ -216,15 +217,15 @@ def test_identity_from_another_fleet_invalidates_the_stored_trust(tmp_path: Path
 
 
 def test_reissued_identity_updates_the_root_and_keeps_stored_metadata(tmp_path: Path) -> None:
-    owners = Owners(enroller=key("enroller"), directory=Directory(revocations=5))
+    owners = Owners(revocations=5)
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
     owners.root_()
     owners.next()
-    newer = owners.bundle(snapshot=b"", timestamp=b"", devices=b"")
+    newer = owners.bundle(snapshot=b"", timestamp=b"")
     anew, _ = opened(tmp_path / "t", replace(member(owners, "d-1", bundle=newer), root=owners.roots[-1]))
     assert anew.trust is not None
-    assert anew.trust.directory == owners.directory
+    assert anew.trust.revocations == 5
     assert anew.trust.versions["root"] == 2
     assert anew.trust.expires == NOW + DAY
     # And one from a backup changes nothing.
@@ -264,7 +265,7 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     assert (store.issued, store.coordinators) == (NOW, frozenset({key("coordinator").id}))
     assert store.status(NOW - 1) == {
         "versions": {"root": 1, "targets": 1, "snapshot": 1, "timestamp": 1},
-        "expiries": {role: NOW + days * DAY for role, days in owners.days.items() if role != "devices"},
+        "expiries": {role: NOW + days * DAY for role, days in owners.days.items()},
         "policy": 1,
         "expires": NOW + DAY,
         "stale": False,
@@ -277,7 +278,6 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     ("role", "left", "text"),
     [
         ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew`"),
-        ("devices", 1, "devices expires in 0.0 days; run `fleetfed enroller publish`"),
         ("targets", 0, "targets expired 0.0 days ago"),
         (
             "timestamp",

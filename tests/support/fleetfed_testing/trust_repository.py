@@ -17,7 +17,7 @@ from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, MetaFile, Root, Snap
 from fleetfed.shared.trust.tuf import Role as TufRole
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.trust import Directory, TrustBundle
+from fleetfed.shared.wire.trust import TrustBundle
 
 DAY = 86_400_000
 NOW = 1_800_000_000_000
@@ -49,18 +49,13 @@ class Owners:
     timestamp_key: SigningKey = field(default_factory=lambda: key("timestamp"))
     snapshot_key: SigningKey = field(default_factory=lambda: key("snapshot"))
     coordinators: list[bytes] = field(default_factory=lambda: [key("coordinator").public])
-    enroller: SigningKey | None = None
     authority: SigningKey = field(default_factory=lambda: key("authority"))
     threshold: int = 2
     policy: Policy = field(default_factory=lambda: replace(UNRESTRICTED, version=1))
-    directory: Directory = field(default_factory=Directory)
+    revocations: Any = 0
     roots: list[bytes] = field(default_factory=list)
-    versions: dict[str, int] = field(
-        default_factory=lambda: {"targets": 1, "snapshot": 1, "timestamp": 1, "devices": 1}
-    )
-    days: dict[str, int] = field(
-        default_factory=lambda: {"root": 365, "targets": 90, "snapshot": 7, "timestamp": 1, "devices": 7}
-    )
+    versions: dict[str, int] = field(default_factory=lambda: {"targets": 1, "snapshot": 1, "timestamp": 1})
+    days: dict[str, int] = field(default_factory=lambda: {"root": 365, "targets": 90, "snapshot": 7, "timestamp": 1})
     extra_meta: dict[str, int] = field(default_factory=dict)
     issued: Any = None
     _root_signers: list[SigningKey] = field(default_factory=list)
@@ -105,15 +100,13 @@ class Owners:
         by = signers or {}
         named = self.files()
         targets = self.targets(named, by.get("targets", self.targets_keys))
-        devices = b"" if self.enroller is None else self.devices(by.get("devices", [self.enroller]))
-        snapshot = self.snapshot(targets, devices, by.get("snapshot", [self.snapshot_key]))
+        snapshot = self.snapshot(targets, by.get("snapshot", [self.snapshot_key]))
         parts = {
             "roots": tuple(self.roots),
             "targets": targets,
-            "devices": devices,
             "snapshot": snapshot,
             "timestamp": self.timestamp(snapshot, by.get("timestamp", [self.timestamp_key])),
-            "files": named if self.enroller is None else {**named, files.DIRECTORY: codec.encode(self.directory)},
+            "files": named,
         }
         return TrustBundle(**{**parts, **changes})
 
@@ -127,41 +120,19 @@ class Owners:
 
     def targets(self, named: dict[str, bytes], signers: list[SigningKey]) -> bytes:
         """The owners' word."""
-        groups = {tuf.ROUNDS: self.coordinators}
-        if self.enroller is not None:
-            groups[tuf.DEVICES] = [self.enroller.public]
-        every = [Ed25519Key.of(public, "online") for group in groups.values() for public in group]
+        every = [Ed25519Key.of(public, "online") for public in self.coordinators]
+        rounds = DelegatedRole(tuf.ROUNDS, [each.keyid for each in every], 1, True, paths=["rounds/*"])
         targets = Targets(
             version=self.versions["targets"],
             expires=self._until("targets"),
             targets={path: TargetFile.from_data(path, data, ["sha256"]) for path, data in named.items()},
-            delegations=Delegations(
-                {each.keyid: each for each in every},
-                {
-                    name: DelegatedRole(
-                        name, [Ed25519Key.of(p, "").keyid for p in group], 1, True, paths=[files.DIRECTORY]
-                    )
-                    for name, group in groups.items()
-                },
-            ),
+            delegations=Delegations({each.keyid: each for each in every}, {tuf.ROUNDS: rounds}),
         )
         return _signed(Metadata(targets), signers)
 
-    def devices(self, signers: list[SigningKey]) -> bytes:
-        """The enrollment service's word."""
-        data = codec.encode(self.directory)
-        targets = Targets(
-            version=self.versions["devices"],
-            expires=self._until("devices"),
-            targets={files.DIRECTORY: TargetFile.from_data(files.DIRECTORY, data, ["sha256"])},
-        )
-        return _signed(Metadata(targets), signers)
-
-    def snapshot(self, targets: bytes, devices: bytes, signers: list[SigningKey]) -> bytes:
+    def snapshot(self, targets: bytes, signers: list[SigningKey]) -> bytes:
         """What belongs together."""
         meta = {tuf.TARGETS_META: MetaFile.from_data(self.versions["targets"], targets, ["sha256"])}
-        if devices:
-            meta[tuf.DEVICES_META] = MetaFile.from_data(self.versions["devices"], devices, ["sha256"])
         meta |= {name: MetaFile(version) for name, version in self.extra_meta.items()}
         snapshot = Snapshot(version=self.versions["snapshot"], expires=self._until("snapshot"), meta=meta)
         return _signed(Metadata(snapshot), signers)
@@ -172,7 +143,10 @@ class Owners:
             version=self.versions["timestamp"],
             expires=self._until("timestamp"),
             snapshot_meta=MetaFile.from_data(self.versions["snapshot"], snapshot, ["sha256"]),
-            unrecognized_fields={tuf.ISSUED: self.now if self.issued is None else self.issued},
+            unrecognized_fields={
+                tuf.ISSUED: self.now if self.issued is None else self.issued,
+                tuf.REVOCATIONS: self.revocations,
+            },
         )
         return _signed(Metadata(timestamp), signers)
 

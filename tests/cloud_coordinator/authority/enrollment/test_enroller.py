@@ -388,7 +388,6 @@ def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHa
     assert (by.role, body.version, body.serials) == (Role.ENROLLER, 1, (first.serial, second.serial))
     crl = x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY))
     assert len(list(crl)) == 2
-    assert enrollment.enroller.revocations_version() == 1
     assert enrollment.revoke([str(first.serial)]) == message
     message = enrollment.revoke([str(other.serial)], now=NOW + 17 * DAY)
     assert own_message(message or b"", Revocations)[0].serials == (first.serial, second.serial, other.serial)

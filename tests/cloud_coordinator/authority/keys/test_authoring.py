@@ -10,7 +10,6 @@ from fleetfed_testing.key_directory import NOW
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.trust import Directory
 
 
 def key(name: str) -> tuf.Ed25519Key:
@@ -27,27 +26,20 @@ def test_each_role_of_a_root_has_its_own_keys_and_threshold() -> None:
         assert root.roles[name].threshold == signers.threshold
 
 
-@pytest.mark.parametrize(
-    ("path", "roles"), [(files.DIRECTORY, [tuf.DEVICES]), (files.POLICY, []), (files.AUTHORITIES, [])]
-)
-def test_owner_files_are_not_delegated_to_online_roles(path: str, roles: list[str]) -> None:
-    delegations = authoring.targets(1, NOW, {}, rounds=[key("c")], devices=[key("e")]).signed.delegations
+@pytest.mark.parametrize("path", [files.POLICY, files.AUTHORITIES])
+def test_owner_files_are_not_delegated_to_online_roles(path: str) -> None:
+    delegations = authoring.targets(1, NOW, {}, rounds=[key("c")]).signed.delegations
     assert delegations is not None
-    assert [name for name, _ in delegations.get_roles_for_target(path)] == roles
-
-
-def test_device_directory_is_not_delegated_without_an_enroller() -> None:
-    delegations = authoring.targets(1, NOW, {}, rounds=[key("c")], devices=[]).signed.delegations
-    assert delegations is not None
-    assert not list(delegations.get_roles_for_target(files.DIRECTORY))
+    assert not list(delegations.get_roles_for_target(path))
 
 
 def test_metadata_chain_pins_versions_and_hashes() -> None:
-    targets, directory = authoring.devices(3, NOW, Directory(revocations=9))
-    snapshot = authoring.snapshot(5, NOW, {tuf.DEVICES_META: targets.to_bytes()})
-    timestamp = authoring.timestamp(8, NOW, snapshot.to_bytes(), issued=NOW - 1)
-    listed, current = snapshot.signed.meta[tuf.DEVICES_META], timestamp.signed.snapshot_meta
+    policy = b"version = 1"
+    targets = authoring.targets(3, NOW, {files.POLICY: policy}, rounds=[key("c")])
+    snapshot = authoring.snapshot(5, NOW, {tuf.TARGETS_META: targets.to_bytes()})
+    timestamp = authoring.timestamp(8, NOW, snapshot.to_bytes(), issued=NOW - 1, revocations=0)
+    listed, current = snapshot.signed.meta[tuf.TARGETS_META], timestamp.signed.snapshot_meta
     assert (listed.version, current.version) == (3, 5)
-    assert [targets.signed.targets[files.DIRECTORY].hashes, listed.hashes, current.hashes] == [
-        {"sha256": hashlib.sha256(data).hexdigest()} for data in (directory, targets.to_bytes(), snapshot.to_bytes())
+    assert [targets.signed.targets[files.POLICY].hashes, listed.hashes, current.hashes] == [
+        {"sha256": hashlib.sha256(data).hexdigest()} for data in (policy, targets.to_bytes(), snapshot.to_bytes())
     ]

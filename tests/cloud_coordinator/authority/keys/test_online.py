@@ -9,18 +9,19 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.key_directory import NOW, keeper, online, owners
 
-from fleetfed.cloud_coordinator.authority.keys.authoring import devices
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
+from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
+from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
 
 
 def test_coordinator_renews_metadata_at_half_its_lifetime(keyring: Keyring, tmp_path: Path) -> None:
@@ -92,48 +93,26 @@ def test_bundle_not_signed_by_owners_is_rejected(keyring: Keyring, tmp_path: Pat
         assert coordinator.bundle == before
 
 
-def test_enroller_metadata_is_merged_without_owner_signatures(keyring: Keyring, tmp_path: Path) -> None:
-    issued = keyring.issue([NewMember(id="enroll", role=MemberRole.ENROLLER, hosts=("localhost",))], now=NOW)
-    assert update_trust(keyring, issued, now=NOW) == []
-    coordinator = online(keyring, tmp_path)
-    coordinator.offer(owners(keyring).bundle(), now=NOW)
-    word, data = devices(1, NOW + 7 * DAY, Directory(revocations=9))
-    tuf.sign(word, SigningKey.load(keyring.identity_directory("enroll") / "signing.key"))
-    parts = codec.decode(TrustBundle, coordinator.bundle, limit=MAX_BUNDLE)
-    offer = replace(parts, devices=word.to_bytes(), files={**parts.files, files.DIRECTORY: data})
-    assert coordinator.offer(codec.encode(offer), now=NOW)
-    device = keeper(keyring, tmp_path)
-    device.take(coordinator.bundle, now=NOW)
-    assert device.trust is not None
-    assert device.trust.directory is not None
-    assert device.trust.directory.revocations == 9
-    # The next metadata from the owners keeps it.
-    assert coordinator.offer(owners(keyring).bundle(), now=NOW)
-    assert coordinator.store.trust is not None
-    assert coordinator.store.trust.directory == device.trust.directory
-
-
-def test_enroller_metadata_with_old_targets_keeps_the_newer_targets(keyring: Keyring, tmp_path: Path) -> None:
-    issued = keyring.issue([NewMember(id="enroll", role=MemberRole.ENROLLER, hosts=("localhost",))], now=NOW)
-    update_trust(keyring, issued, now=NOW)
-    known = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
+def test_older_targets_are_rejected(keyring: Keyring, tmp_path: Path) -> None:
     mine = owners(keyring)
+    older = mine.bundle()
     mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=9))
     mine.sign()
     coordinator = online(keyring, tmp_path)
     coordinator.offer(mine.bundle(), now=NOW)
-    with pytest.raises(
-        RemoteProtocolError, match=r"targets metadata \(version 2\) is older than the active version \(3\)"
-    ):
-        coordinator.offer(codec.encode(known), now=NOW)
-    word, data = devices(1, NOW + 7 * DAY, Directory(revocations=9))
-    tuf.sign(word, SigningKey.load(keyring.identity_directory("enroll") / "signing.key"))
-    offer = replace(known, devices=word.to_bytes(), files={**known.files, files.DIRECTORY: data})
-    assert coordinator.offer(codec.encode(offer), now=NOW)
-    trust = coordinator.store.trust
-    assert trust is not None
-    assert trust.directory is not None
-    assert (trust.policy.minimum_cohort, trust.directory.revocations) == (9, 9)
+    before = coordinator.bundle
+    with pytest.raises(RemoteProtocolError, match="is older than the active version"):
+        coordinator.offer(older, now=NOW)
+    assert coordinator.bundle == before
+
+
+def test_the_owners_delegate_no_metadata_to_the_enrollment_service(keyring: Keyring) -> None:
+    issued = keyring.issue([NewMember(id="enroll", role=MemberRole.ENROLLER, hosts=("localhost",))], now=NOW)
+    assert update_trust(keyring, issued, now=NOW) == []
+    delegations = owners(keyring).targets.signed.delegations
+    assert delegations is not None
+    assert [each.name for each in tuf.keys_of(owners(keyring).targets.signed, tuf.ROUNDS).values()] == ["coordinator"]
+    assert list(delegations.roles or ()) == [tuf.ROUNDS]
 
 
 def test_a_rejected_bundle_does_not_postpone_the_renewal(keyring: Keyring, tmp_path: Path) -> None:
@@ -151,3 +130,19 @@ def test_policy_that_the_coordinator_does_not_understand_is_rejected(keyring: Ke
     newer = replace(offered, files={**offered.files, files.POLICY: b"limit = 1"})
     with pytest.raises(RemoteProtocolError, match=r"too old to understand policy\.limit"):
         online(keyring, tmp_path).offer(codec.encode(newer), now=NOW)
+
+
+def test_each_timestamp_names_the_current_revocation_list(keyring: Keyring, tmp_path: Path) -> None:
+    directory = keyring.identity_directory("coordinator")
+    identity = Identity.load(directory)
+    verifier = identity.verifier()
+    coordinator = TrustPublisher(tmp_path, identity, directory, verifier, clock=lambda: NOW, publish=lambda _: None)
+    device = keeper(keyring, tmp_path)
+    coordinator.start()
+    assert device.take(coordinator.store.bundle, now=NOW)
+    assert device.trust is not None
+    assert device.trust.revocations == 0
+    verifier.revoke(Revocations(version=7))
+    coordinator.start()
+    assert device.take(coordinator.store.bundle, now=NOW)
+    assert device.trust.revocations == 7
