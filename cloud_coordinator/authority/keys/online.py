@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
+from fleetfed.cloud_coordinator.authority.keys.delivered import owners_part
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import tuf
@@ -88,18 +89,15 @@ class OnlineTrust:
         """Accept metadata from the owners, sign it as current, and activate it.
 
         Args:
-            data: a `TrustBundle`; its snapshot and timestamp are ignored.
+            data: a `TrustBundle`; only what the owners signed is used.
             now: unix milliseconds.
 
         Raises:
             RemoteProtocolError: the metadata is invalid, with the reason; nothing has changed.
             ConfigError: the identity directory lacks keys that its root lists.
         """
-        new, old = _decode(data), self._parts
-        if len(new.roots) < len(old.roots):
-            new = replace(new, roots=old.roots)
-        if new.roots[: len(old.roots)] != old.roots:
-            raise tuf.bad("the root metadata belongs to a different fleet")
+        old = self._parts
+        new = owners_part(_decode(data), known_roots=old.roots)
         if _version(new.targets) < _version(old.targets):
             raise tuf.bad(
                 f"the targets metadata (version {_version(new.targets)}) is older than the active version "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -85,7 +86,7 @@ def test_bundle_not_signed_by_owners_is_rejected(keyring: Keyring, tmp_path: Pat
     for hostile in (
         replace(offered, files=weak),
         replace(offered, targets=offered.targets.replace(b'"version":1', b'"version":2')),
-        replace(offered, roots=(offered.roots[0] + b" ",)),
+        replace(offered, roots=(offered.roots[0].replace(b'"threshold":2', b'"threshold":1'),)),
     ):
         with pytest.raises(RemoteProtocolError) as error:
             coordinator.offer(codec.encode(hostile), now=NOW)
@@ -146,3 +147,46 @@ def test_each_timestamp_names_the_current_revocation_list(keyring: Keyring, tmp_
     coordinator.start()
     assert device.take(coordinator.store.bundle, now=NOW)
     assert device.trust.revocations == 7
+
+
+def padded(metadata: bytes) -> bytes:
+    """Return metadata that is still validly signed, with additions wherever no signature reaches."""
+    table = json.loads(metadata)
+    table["junk"] = "x" * 1000
+    table["signatures"][0]["junk"] = "x" * 1000
+    table["signatures"].append({"keyid": "00" * 16, "sig": "00" * 64})
+    return json.dumps(table, indent=2).encode()
+
+
+def test_whoever_delivers_a_bundle_can_add_nothing_to_it(keyring: Keyring, tmp_path: Path) -> None:
+    coordinator, mine = online(keyring, tmp_path), owners(keyring)
+    coordinator.start(now=NOW)
+    mine.stage_root(now=NOW)
+    mine.sign()
+    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE)
+    hostile = replace(
+        genuine,
+        roots=tuple(map(padded, genuine.roots)),
+        targets=padded(genuine.targets),
+        files={**genuine.files, "junk": bytes(60_000)},
+    )
+    assert coordinator.offer(codec.encode(hostile), now=NOW)
+    published = codec.decode(TrustBundle, coordinator.bundle, limit=MAX_BUNDLE)
+    assert replace(published, snapshot=b"", timestamp=b"") == genuine
+
+
+def test_a_root_delivered_with_fewer_signatures_does_not_lock_the_owners_out(keyring: Keyring, tmp_path: Path) -> None:
+    coordinator, mine = online(keyring, tmp_path), owners(keyring)
+    coordinator.start(now=NOW)
+    mine.stage_root(now=NOW)
+    mine.sign()
+    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE)
+    root = json.loads(genuine.roots[-1])
+    root["signatures"].pop()
+    hostile = replace(genuine, roots=(*genuine.roots[:-1], json.dumps(root).encode()))
+    assert coordinator.offer(codec.encode(hostile), now=NOW)
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=9))
+    mine.sign()
+    assert coordinator.offer(mine.bundle(), now=NOW)
+    assert coordinator.store.trust is not None
+    assert coordinator.store.trust.policy.minimum_cohort == 9
