@@ -197,9 +197,10 @@ class TrustSet:
             Targets.type: targets,
         }
         issued = revocations = 0
+        owners_end = min(tuf.millis(part.signed.expires) for part in parts.values())
         if current is not None:
             parts |= {Snapshot.type: current.snapshot, Timestamp.type: current.timestamp}
-            issued = _issued(current.timestamp)
+            issued = _issued(current.timestamp, owners_end)
             revocations = _revocations(current.timestamp)
         expiries = {name: tuf.millis(part.signed.expires) for name, part in parts.items()}
         return Trust(
@@ -248,10 +249,15 @@ def _same(what: str, version: int, named: int) -> None:
         raise bad(f"{what}: expected version {named}, found version {version}")
 
 
-def _issued(timestamp: Metadata[Timestamp]) -> int:
-    """Return when the timestamp was signed; 0 if it does not state a valid time."""
+def _issued(timestamp: Metadata[Timestamp], owners_end: int) -> int:
+    """Return when the timestamp was signed; 0 if it does not state a valid time.
+
+    A member without a clock starts from this time. A thief of the timestamp key must not move it past ``owners_end``,
+    the expiry of the owners' metadata, to where every certificate has expired and no gateway can set it back.
+    """
     at = timestamp.signed.unrecognized_fields.get(tuf.ISSUED, 0)
-    return at if type(at) is int and 0 <= at <= tuf.millis(timestamp.signed.expires) else 0
+    latest = min(owners_end, tuf.millis(timestamp.signed.expires))
+    return at if type(at) is int and 0 <= at <= latest else 0
 
 
 def _revocations(timestamp: Metadata[Timestamp]) -> int:

@@ -226,6 +226,15 @@ def test_issue_time_is_used_only_when_valid(stated: Any, issued: int, monkeypatc
     assert trust.trust.issued == issued
 
 
+@pytest.mark.parametrize(("days", "is_used"), [(90, True), (91, False), (40_000, False)])
+def test_the_timestamp_key_cannot_set_a_clock_beyond_the_owners_metadata(days: int, is_used: bool) -> None:
+    owners = Owners(issued=NOW + days * DAY)
+    owners.days["timestamp"] = 50_000
+    trust = member(owners).trust
+    assert trust is not None
+    assert trust.issued == (owners.issued if is_used else 0)
+
+
 def test_newer_timestamp_referencing_an_older_snapshot_is_rejected() -> None:
     owners = Owners()
     owners.versions["snapshot"] = 5
