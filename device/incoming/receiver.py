@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from fleetfed.device.incoming.plan_outline import read_outline
 from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived
@@ -36,6 +37,15 @@ from fleetfed.shared.wire.selection import inviting, site_limit, split_fraction
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
 Message = Event | ManifestArrived | ChunkArrived
+
+
+@dataclass(frozen=True, slots=True)
+class _RevocationNotice:
+    """A gateway's word that list ``version`` revokes ``serial``; ``gateway`` is its own serial number."""
+
+    serial: int
+    version: int
+    gateway: int
 
 
 class DeviceReceiver:
@@ -76,7 +86,7 @@ class DeviceReceiver:
         self._on_revocations = on_revocations
         self._on_revoked = on_revoked
         self._on_trust_bundle = on_trust_bundle
-        self._told_revoked: tuple[int, int] | None = None
+        self._notice: _RevocationNotice | None = None
         self._waiting = PendingBroadcasts(Broadcast.REVOKED_SHORT)
         self._last_plan: Plan | None = None
         self._trust_received = False
@@ -144,14 +154,26 @@ class DeviceReceiver:
     @property
     def is_revoked(self) -> bool:
         """Whether this device's certificate is revoked. A gateway's receipt applies until a newer list arrives."""
-        own, listed, told = self.certificate.serial, self._verifier.revocations, self._told_revoked
-        return own in listed.serials or (told is not None and told[0] == own and told[1] >= listed.version)
+        if self._verifier.is_revoked(self.certificate.serial):
+            return True
+        notice = self._valid_notice()
+        return notice is not None and notice.version >= self._verifier.revocations.version
 
     @property
     def must_ask_if_revoked(self) -> bool:
-        """Whether the gateway's receipt is older than the current list. The gateway repeats it after a presence."""
-        told = self._told_revoked
-        return told is not None and told[0] == self.certificate.serial and not self.is_revoked
+        """Whether the gateway's receipt no longer applies. The gateway repeats it after a presence."""
+        notice = self._notice
+        return notice is not None and notice.serial == self.certificate.serial and not self.is_revoked
+
+    def _valid_notice(self) -> _RevocationNotice | None:
+        """Return the gateway's notice, unless it is about an earlier certificate or that gateway is revoked."""
+        notice = self._notice
+        if notice is None or notice.serial != self.certificate.serial:
+            return None
+        # A thief of the gateway's key may have named a version that no list will ever reach.
+        if self._verifier.is_revoked(notice.gateway):
+            return None
+        return notice
 
     def restore_revoked(self, payload: bytes) -> None:
         """Restore a receipt that ``on_revoked`` stored. It is verified as of the time it was issued.
@@ -160,8 +182,9 @@ class DeviceReceiver:
             RemoteProtocolError: it is corrupt.
         """
         issued = parse_header(payload).fields.issued_at
-        receipt, _, _ = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
-        self._told_revoked = parse_revoked_header(receipt.header)
+        receipt, _, by = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
+        serial, version = parse_revoked_header(receipt.header)
+        self._notice = _RevocationNotice(serial, version, by.serial)
 
     def take_ready(self) -> list[tuple[str, bytes]]:
         """Return topic and payload of broadcasts to check again, since trust metadata or revocations arrived."""
@@ -194,7 +217,7 @@ class DeviceReceiver:
                 receipt, header, by = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
                 self._check_node(by, header, "a receipt")
                 if receipt.message_id == NO_MESSAGE and receipt.reason is RejectReason.REVOKED:
-                    self._receive_revoked(receipt, payload)
+                    self._receive_revoked(receipt, by, payload)
                     return None
                 return ReceiptArrived(receipt, header.fields.issued_at)
             case (
@@ -220,10 +243,11 @@ class DeviceReceiver:
                     self._on_trust_bundle(payload)
         return None
 
-    def _receive_revoked(self, receipt: Receipt, payload: bytes) -> None:
-        told = parse_revoked_header(receipt.header)
-        if told[0] == self.certificate.serial and (self._told_revoked is None or told > self._told_revoked):
-            self._told_revoked = told
+    def _receive_revoked(self, receipt: Receipt, by: Certificate, payload: bytes) -> None:
+        serial, version = parse_revoked_header(receipt.header)
+        before = self._valid_notice()
+        if serial == self.certificate.serial and (before is None or version > before.version):
+            self._notice = _RevocationNotice(serial, version, by.serial)
             self._on_revoked(payload)
 
     def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
@@ -298,12 +322,16 @@ class DeviceReceiver:
             return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
 
     def _check_node(self, certificate: Certificate, header: SignedHeader, what: str) -> None:
-        """Reject a message that only the node of the device's own site may send, or remember the node's certificate.
+        """Reject a message that only the gateway of the device's own site may send, or remember its certificate.
 
         Raises:
-            RemoteProtocolError: `WRONG_SITE`.
+            RemoteProtocolError: `WRONG_ROLE` or `WRONG_SITE`.
         """
-        if certificate.role is Role.GATEWAY and certificate.site != self.certificate.site:
+        if certificate.role is not Role.GATEWAY:
+            raise RemoteProtocolError(
+                RejectReason.WRONG_ROLE, f"received {what} from {certificate.id}, which is not a gateway"
+            )
+        if certificate.site != self.certificate.site:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"received {what} from a gateway at a different site ({certificate.site})"
             )

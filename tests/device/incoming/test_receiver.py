@@ -17,6 +17,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import (
@@ -242,3 +243,32 @@ def test_a_plan_waits_for_the_revocation_list_that_the_timestamp_names() -> None
     device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2)), NOW)
     ((topic, payload),) = device.take_ready()
     assert device.receive(topic, payload, NOW).verdict.reason is None
+
+
+def revocation_notice(signer: Signer, version: int) -> bytes:
+    header = revoked_header(DEVICE.certificate.serial, version)
+    body = Receipt(message_id=NO_MESSAGE, header=header, reason=RejectReason.REVOKED)
+    return signer.sign(MessageKind.RECEIPT, body, now=NOW).encode()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_stolen_gateway_cannot_keep_a_device_out_after_its_own_revocation(restarts: bool) -> None:
+    forever, device = revocation_notice(GATEWAY, 2**127), receiver()
+    if restarts:
+        device.restore_revoked(forever)
+    else:
+        device.receive(f"{ROOT}/d/d-1/dn/receipt", forever, NOW)
+    assert device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict.reason is RejectReason.REVOKED
+
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2, others=(GATEWAY.certificate.serial,))), NOW)
+    assert device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict.reason is None
+
+    successor = FLEET.signer("g-successor", Role.GATEWAY)
+    device.receive(f"{ROOT}/d/d-1/dn/receipt", revocation_notice(successor, 2), NOW)
+    assert device.is_revoked
+
+
+def test_only_the_gateway_of_its_site_tells_a_device_that_it_is_revoked() -> None:
+    topic, foreign = f"{ROOT}/d/d-1/dn/receipt", FLEET.signer("g-elsewhere", Role.GATEWAY, "south")
+    assert rejected(topic, revocation_notice(foreign, 2)) is RejectReason.WRONG_SITE
+    assert rejected(topic, revocation_notice(COORDINATOR, 2)) is RejectReason.WRONG_ROLE
