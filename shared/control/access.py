@@ -46,7 +46,7 @@ def check_access(
     Args:
         sender: The verified certificate of one of these roles.
         command: The decoded command.
-        site_of: Returns a device's site, or None if no gateway lists the device.
+        site_of: Returns a device's site, or None if the device is unknown.
         is_withdrawn: Returns whether `fleetfed fleet withdraw` has quarantined a device.
 
     Raises:

@@ -76,7 +76,7 @@ class CommandHandler:
             if sender is None:
                 assert isinstance(command, GetStatus)
             else:
-                check_access(sender, command, self.fleet.site_of, self.dispatcher.quarantine.is_withdrawn)
+                check_access(sender, command, self._site_of, self.dispatcher.quarantine.is_withdrawn)
             if isinstance(command, Change):
                 await self._change(call, command)
             else:
@@ -93,6 +93,12 @@ class CommandHandler:
             if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED and kind is not GetStatus):
                 self._log(call, request, rejected=rejection.label)
             call.send(response)
+
+    def _site_of(self, device: str) -> str | None:
+        """Return the certified site of a device's last counted update, or else the site that a gateway reports."""
+        # A gateway may list any device, and a device's presence at a site is not signed.
+        record = self.context.store.device(device)
+        return record.site if record is not None else self.fleet.site_of(device)
 
     def _open(self, operator: str, message: bytes) -> tuple[Request, SignedHeader, Certificate]:
         if len(message) > limits.MAX_SMALL_MESSAGE:

@@ -24,6 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import Mess
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
+from fleetfed.cloud_coordinator.coordinator.modes.headers import leave_out
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
@@ -321,9 +322,11 @@ class CoordinatorReceiver:
 
     async def _propose(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
         current, message = self._open_plan(header), _named(gateway, header)
-        self.executor.handle(
-            await current.on_proposal(message, header, body, verifier=self.context.verifier, now=self.context.clock())
-        )
+        verifier, now = self.context.verifier, self.context.clock()
+        proposal = await current.on_proposal(message, header, body, verifier=verifier, now=now)
+        # A device counts in the first proposal that names it, so a copied header would take it from its own gateway.
+        foreign = self.fleet.sites_of_others(gateway)
+        self.executor.handle(leave_out(proposal, RejectReason.WRONG_SITE, lambda member: member.site in foreign))
 
     async def _reveal(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
         reveal = await _decode(Reveal, header, body)

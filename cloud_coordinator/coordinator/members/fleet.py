@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -275,6 +275,21 @@ class KnownFleet:
         """Return a device and the direct gateway that lists it; None if no gateway does."""
         found = ((gateway, device) for gateway, each in self.lists.items() for device in each.devices)
         return next(((gateway, device) for gateway, device in found if device.id == name), None)
+
+    def sites_of_others(self, gateway: str) -> frozenset[str]:
+        """Return the sites that, by their certificates, the other connected direct gateways serve."""
+        served = {count.site for name, count in self.device_counts.items() if self.state(name) is MemberState.READY}
+        if (own := self.device_counts.get(gateway)) is not None:
+            served.discard(own.site)
+        return frozenset(served)
+
+    def present_elsewhere(self, gateway: str, devices: Collection[str]) -> set[str]:
+        """Return those of ``devices`` that are ready or asleep below another connected direct gateway."""
+        wanted, found = set(devices), set[str]()
+        for name, listed in self.lists.items():
+            if wanted and name != gateway and self.state(name) is MemberState.READY:
+                found.update(each.id for each in listed.devices if each.id in wanted and each.state in _PRESENT)
+        return found
 
     def site_of(self, name: str) -> str | None:
         """Return a device's site, as its gateway reports it; None if no gateway lists the device."""

@@ -48,7 +48,12 @@ class InvalidSumObserver(Observer):
 
     def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
-        wanted = list(chain(*(each.left_out(self._roster(name, config)) for name, each in self._searches.items())))
+        wanted: list[str] = []
+        for gateway, search in self._searches.items():
+            devices = search.left_out(self._roster(gateway, config))
+            # A gateway may list any device, and its search never ends if it is revoked and another takes its place.
+            foreign = self._fleet.present_elsewhere(gateway, devices)
+            wanted += (device for device in devices if device not in foreign)
         if not wanted:
             return ()
         listed, unlisted = self._fleet.available(1000 * config.deadline, self._clock())

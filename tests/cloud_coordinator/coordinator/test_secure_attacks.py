@@ -196,7 +196,9 @@ async def test_device_revoked_after_its_update_is_excluded_at_commit(opened: Any
 
 async def test_a_device_is_committed_once_over_all_gateways(opened: Any) -> None:
     round_ = await opened()
-    await round_.propose(round_.north)
-    again = round_.update("n0").message.header.encode()
+    nested = [f"nested-{number}" for number in range(3)]
+    round_.north.site_of |= dict.fromkeys(nested, "below")
+    await round_.propose(round_.north, round_.headers(*nested))
+    again = round_.update(nested[0]).message.header.encode()
     commit = await round_.propose(round_.south, [again, *round_.headers(*SOUTH)])
     assert (members(commit), reasons(commit)) == (4, {"duplicate": 1})

@@ -79,7 +79,8 @@ async def test_malformed_header_is_excluded_from_the_commit(round_: Open, header
 
 
 async def test_device_in_two_proposals_is_committed_only_in_the_first(round_: Open) -> None:
-    shared = round_.update("a", "north").message.header.encode()
+    round_.north.site_of["nested"] = "below"
+    shared = round_.update("nested", "north").message.header.encode()
     first = await round_.propose(round_.north, [shared])
     second = await round_.propose(round_.south, [shared])
     assert len(first.members) == 16
@@ -103,7 +104,7 @@ async def test_updates_beyond_the_cohort_cap_are_excluded(round_: Open) -> None:
 
 async def test_cohort_cap_applies_to_each_gateway_separately(round_: Open) -> None:
     for gateway in (round_.north, round_.south):
-        headers = [round_.update(f"{gateway.name}-{i}").message.header.encode() for i in range(6)]
+        headers = [round_.update(f"{gateway.name}-{i}", gateway.name).message.header.encode() for i in range(6)]
         assert len((await round_.propose(gateway, headers)).members) == 6 * 16
 
 
