@@ -26,12 +26,12 @@ from fleetfed.shared.mqtt.probe import wait_while_busy
 from fleetfed.shared.node.member_limits import BURST, RATE
 from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.limits import COMMAND_PART
 from fleetfed.shared.wire.messages import BlobRef, Manifest
 from fleetfed.shared.wire.progress import Progress
-from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, SiteTopics, parse
+from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, BroadcastTopic, SiteTopics, parse
 
 _log = logging.getLogger(__name__)
 
@@ -144,6 +144,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
     manifest: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     progressed, rejected = asyncio.Event(), list[RemoteProtocolError]()
+    verifier = identity.verifier()
 
     async def on_message(topic: str, payload: bytes, _retained: bool) -> None:
         where = parse(topic)
@@ -154,6 +155,11 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
             except RemoteProtocolError as error:
                 rejected.append(error)
                 fetcher.wake()
+        elif isinstance(where, BroadcastTopic) and where.what is Broadcast.REVOKED:
+            try:
+                verifier.restore(payload, now=unix_ms())
+            except RemoteProtocolError as error:
+                _log.warning("%s: message rejected: %s", topic, error)
         elif not manifest.done():
             manifest.set_result(payload)
 
@@ -163,14 +169,13 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
         return store.unpack(ref)
 
     connection = config.connection(identity.certificate.id)
-    session = OperatorSession(
-        connection, subscriptions=[topics.broadcast(Broadcast.MODEL)], on_message=on_message, task=identity.task
-    )
+    subscriptions = [topics.broadcast(Broadcast.REVOKED), topics.broadcast(Broadcast.MODEL)]
+    session = OperatorSession(connection, subscriptions=subscriptions, on_message=on_message, task=identity.task)
     scratch = tempfile.TemporaryDirectory(prefix="fleetfed-")
     store = BlobStore(Path(scratch.name))
     fetcher = Fetcher(session, topics, store, on_progress=partial(_log.warning, "slow download: %s"))
     running = asyncio.create_task(session.run(), name="model-session")
-    fetching = asyncio.create_task(_assemble(identity, manifest, blob, released=released))
+    fetching = asyncio.create_task(_assemble(verifier, manifest, blob, released=released))
     try:
         while not await wait_while_busy(session, (running, fetching), timeout) and progressed.is_set():
             progressed.clear()
@@ -195,10 +200,10 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
 
 
 async def _assemble(
-    identity: Identity, signed: Awaitable[bytes], blob: Callable[[BlobRef], Awaitable[bytes]], *, released: bool
+    verifier: Verifier, signed: Awaitable[bytes], blob: Callable[[BlobRef], Awaitable[bytes]], *, released: bool
 ) -> FetchedModel:
     """Build the model of a signed manifest from its objects, which ``blob`` downloads."""
-    manifest, _, _ = identity.verifier().open(await signed, Manifest, kind=MessageKind.MANIFEST, now=unix_ms())
+    manifest, _, _ = verifier.open(await signed, Manifest, kind=MessageKind.MANIFEST, now=unix_ms())
     release = next((each for each in manifest.releases if not each.is_canary), None)
     if released and release is not None:
         latest = manifest.version if manifest.version != release.version else 0

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import random
+import shutil
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from fleetfed_testing.scripted_coordinator import Scripted
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.waiting import PATIENCE
 
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.models import FetchedModel, download_version, fetch_model, upload_model
 from fleetfed.shared.clock import unix_ms
@@ -82,4 +85,21 @@ async def test_a_model_with_another_hash_is_rejected(
 ) -> None:
     await retain_version_2(world, north, coordinator, sha256=bytes(32))
     with pytest.raises(CommandFailedError, match="does not match the manifest"):
+        await fetch_model(operator, timeout=PATIENCE)
+
+
+async def test_a_model_that_a_revoked_coordinator_left_on_the_broker_is_rejected(
+    world: World,
+    north: ScriptedGateway,
+    operator: OperatorConfig,
+    coordinator: Scripted,
+    keyring: Keyring,
+    tmp_path: Path,
+) -> None:
+    await retain_version_2(world, north, coordinator)
+    # Other tests share the key directory.
+    copy = Keyring.load(shutil.copytree(keyring.directory, tmp_path / "keys"))
+    copy.revoke(["coordinator"], now=unix_ms())
+    await coordinator.say(Broadcast.REVOKED, copy.revocations() or b"")
+    with pytest.raises(CommandFailedError, match="coordinator is revoked"):
         await fetch_model(operator, timeout=PATIENCE)
