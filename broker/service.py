@@ -24,7 +24,7 @@ from fleetfed.broker.config import BrokerConfig, BrokerLimits
 from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import HubClient
 from fleetfed.shared.schema import Range
@@ -40,6 +40,8 @@ _log = logging.getLogger("fleetfed.broker.service")
 
 _FILES: Final = ("ca.pem", "crl.pem", "acl")
 _TICK: Final = 0.5
+_STOP_PATIENCE: Final = 10.0
+"""Seconds after which a Mosquitto that does not stop is killed. A huge access list can keep it busy for hours."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,9 +99,7 @@ class BrokerService:
         make_thread(self._follow_hub, name="hub").start()
         try:
             while True:
-                # Mosquitto has no handler for SIGHUP while it starts.
-                if self._fetched and (self._is_listening or self._mosquitto is None):
-                    self._install(self._fetched.pop(0))
+                self._install_latest()
                 self._keep_running()
                 self._report()
                 time.sleep(_TICK)
@@ -113,7 +113,7 @@ class BrokerService:
             try:
                 hub = HubClient(settings.hub, client_context(self._tls, client_certificate=False), settings)
                 if (version := hub.request("/v1/version")) != known:
-                    self._fetched.append(hub.ask(FetchBrokerFiles(), self._key).files)
+                    self._fetched.append(_complete(hub.ask(FetchBrokerFiles(), self._key).files))
                 known, self._hub_problem = version, ""
             except FleetFedError as error:
                 if str(error) != self._hub_problem:
@@ -121,10 +121,18 @@ class BrokerService:
                 self._hub_problem = str(error)
             pause = min(settings.every, pause + 1) if not known else settings.every
 
-    def _install(self, files: dict[str, bytes]) -> None:
-        # Mosquitto reads its CAs only when it starts.
+    def _install_latest(self) -> None:
+        count = len(self._fetched)
+        if not count:
+            return
+        files = self._fetched[count - 1]
+        # Mosquitto reads its CAs only when it starts. A new hub has a new CA, so no file of the old one can delay it.
         if self._mosquitto is not None and (self._state / "ca.pem").read_bytes() != files["ca.pem"]:
             self._stop_mosquitto()
+        # Mosquitto has no handler for SIGHUP while it starts.
+        if self._mosquitto is not None and not self._is_listening:
+            return
+        del self._fetched[:count]
         for name in _FILES:
             write_atomic(self._state / name, files[name])
         if self._mosquitto is not None:
@@ -160,7 +168,11 @@ class BrokerService:
     def _stop_mosquitto(self) -> None:
         if self._mosquitto is not None:
             self._mosquitto.terminate()
-            self._mosquitto.wait()
+            try:
+                self._mosquitto.wait(_STOP_PATIENCE)
+            except subprocess.TimeoutExpired:
+                self._mosquitto.kill()
+                self._mosquitto.wait()
         self._mosquitto, self._is_listening = None, False
 
     def _report(self) -> None:
@@ -181,6 +193,20 @@ class BrokerService:
         if self._is_listening:
             self._systemd.ready(f"listening on port {self._settings.port}")
         self._systemd.alive()
+
+
+def _complete(files: dict[str, bytes]) -> dict[str, bytes]:
+    """Return the hub's files, if none is missing.
+
+    Raises:
+        RemoteProtocolError: `MALFORMED`.
+    """
+    missing = [name for name in _FILES if name not in files]
+    if missing:
+        raise RemoteProtocolError(
+            RejectReason.MALFORMED, f"the hub's response lacks {', '.join(missing)}. See the enrollment service's log"
+        )
+    return files
 
 
 def main(path: Path) -> int:
