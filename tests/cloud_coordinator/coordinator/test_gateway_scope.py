@@ -1,4 +1,4 @@
-"""A stolen gateway harms only its own sites, and only until it is replaced."""
+"""Covers a stolen gateway: it harms only its own sites, and only until it is replaced."""
 
 from __future__ import annotations
 

@@ -79,8 +79,7 @@ async def test_malformed_header_is_excluded_from_the_commit(round_: Open, header
 
 
 async def test_device_in_two_proposals_is_committed_only_in_the_first(round_: Open) -> None:
-    round_.north.site_of["nested"] = "below"
-    shared = round_.update("nested", "north").message.header.encode()
+    shared = round_.update("nested", "below").message.header.encode()
     first = await round_.propose(round_.north, [shared])
     second = await round_.propose(round_.south, [shared])
     assert len(first.members) == 16
