@@ -1,4 +1,4 @@
-"""The enrollment service's ``authority/`` directory: public files from the offline authority and the owners.
+"""The enrollment service's ``authority/`` directory: public files from the offline authority.
 
 The hub's invitation contains them. Commands that change the key directory send them again.
 """
@@ -14,28 +14,19 @@ from typing import Final
 from fleetfed.broker.inventory import render_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.decisions import ISSUERS, REVOCATIONS
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
-from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, Network
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
-from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.tuf import Targets
-from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Revocations
-from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
 
 INVENTORY: Final = "inventory.toml"
 BUNDLE: Final = "bundle-site.crt"
 CRL: Final = "crl-site.pem"
-OWNERS: Final = "bundle.bin"
-"""The owners' part of the trust metadata."""
 
 
 def site_inventory(site: str) -> str:
@@ -56,7 +47,6 @@ def public_files(keyring: Keyring) -> dict[str, bytes]:
         INVENTORY: render_inventory(inventory).encode(),
         BUNDLE: (keyring.directory / "tls" / f"bundle-{BrokerPort.SITE}.crt").read_bytes(),
         CRL: keyring.crl_file().read_bytes(),
-        OWNERS: owners_of(keyring).bundle(),
         NETWORK: replace(network, brokers=brokers).to_toml(),
     }
     for site in brokers:
@@ -81,49 +71,15 @@ def import_files(enroller: Enroller, found: Mapping[str, bytes]) -> None:
     """
     if invalid := [name for name in found if not re.fullmatch(r"\w[\w.-]*", name)]:
         raise ConfigError(f"{invalid[0]!r} is not the name of a file of the authority")
-    current = None
+    current = 0
     # A corrupt file is replaced.
     with suppress(ConfigError, StorageError):
-        verifier = enroller.decisions.read().verifier
-        current = verifier.revocations if verifier.has_list else None
+        current = enroller.decisions.read().verifier.list_version
     version = decode_message(Revocations, found[REVOCATIONS])[0].version if REVOCATIONS in found else 0
-    if current is not None and version < current.version:
+    if version < current:
         raise ConfigError(
-            f"the hub has the authority's revocation list {current.version}, but this key directory has {version}. "
+            f"the hub has the authority's revocation list {current}, but this key directory has {version}. "
             "Use the latest copy of the key directory"
         )
     for name, data in found.items():
         write_atomic(enroller.settings.authority / name, data)
-
-
-def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
-    """Sign the service's part of the trust metadata, and return it together with the owners' part.
-
-    It is the ``devices`` delegation of TUF and names the latest revocation list, so that a member notices if that list
-    is withheld. The coordinator signs both parts as current.
-
-    Args:
-        enroller: the service that signs.
-        now: unix milliseconds.
-        days: validity in days.
-
-    Raises:
-        ConfigError: the owners' part was not imported, or does not list this service.
-    """
-    path = enroller.settings.authority / OWNERS
-    if not path.exists():
-        raise ConfigError(f"{path} does not exist. Run `fleetfed keys publish`")
-    try:
-        bundle = codec.decode(TrustBundle, path.read_bytes(), limit=MAX_BUNDLE)
-        listed = tuf.keys_of(tuf.parse(Targets, bundle.targets).signed, tuf.DEVICES)
-    except RemoteProtocolError as error:
-        raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
-    if enroller.identity.key.id not in listed:
-        raise ConfigError(
-            "the trust metadata does not list this service yet. Ask the owners to run `fleetfed keys sign`, then run "
-            "`fleetfed keys publish`"
-        )
-    latest = Directory(revocations=enroller.revocations_version())
-    metadata, data = authoring.devices(enroller.next_metadata(now=now), now + days * DAY, latest)
-    tuf.sign(metadata, enroller.identity.key)
-    return codec.encode(replace(bundle, devices=metadata.to_bytes(), files={**bundle.files, files.DIRECTORY: data}))

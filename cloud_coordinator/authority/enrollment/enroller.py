@@ -435,12 +435,6 @@ class Enroller:
             found.append(decisions.apply(device))
         return found
 
-    def _count(self, name: str, least: int = 1) -> int:
-        stored = self._store.fact(name) or b""
-        number = max(least, int(stored) + 1 if stored.isdigit() else 1)
-        self._store.put_fact(name, str(number).encode())
-        return number
-
     def crl(self, *, now: int) -> bytes:
         """Return the TLS revocation list of enrolled devices, PEM."""
         with self._lock:
@@ -467,16 +461,6 @@ class Enroller:
             latest = {each.device: each for each in self._store.certificates()}
             devices = map(self.decisions.read().apply, self._store.devices())
             return [(device, latest[device.id]) for device in devices]
-
-    def revocations_version(self) -> int:
-        """Return the version of the revocation list that was signed last; 0 for none."""
-        verifier = self.decisions.read().verifier
-        return verifier.revocations.version if verifier.has_list else 0
-
-    def next_metadata(self, *, now: int) -> int:
-        """Return a version for the service's next signed metadata, which follows the clock to survive a restore."""
-        with self._writing():
-            return self._count("directory", now // 1000)
 
     def tidy(self, *, now: int) -> None:
         """Delete answers, tokens and certificates that no device can need any more."""
