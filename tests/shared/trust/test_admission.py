@@ -110,7 +110,7 @@ def test_revoked_device_or_server_takes_no_other_member_with_it() -> None:
 
 
 def test_certificate_with_the_longest_names_and_the_last_number_fits() -> None:
-    names = {"site": "s" * 48, "owner": "o" * 48, "device": "d" * 48}
+    names: dict[str, Any] = {"site": "s" * 48, "owner": "o" * 48, "device": "d" * 48}
     longest = replace(certificate(replace(GRANT, number=MAX_INVITATION, **names)), fleet="f" * 48)
     assert len(issue(longest, HUB)) <= MAX_CERTIFICATE
     assert longest.serial < 2**63
