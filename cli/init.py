@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.sdk.local.layout import toml
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.operator_file import find_operator_file, user_operator_file
 from fleetfed.shared.system.files import write_atomic
@@ -85,7 +85,7 @@ def init(
     invitations.write_invitation(keyring, hub, files["hub"], now=now)
     invitations.write_invitation(keyring, [coordinator], files["coordinator"], now=now, inputs=inputs)
     settings = invitations.member_settings(operator, Network.load(keys))
-    write_atomic(operator_file, toml(settings | {"identity": f"keys/identities/{operator.id}"}).encode())
+    write_atomic(operator_file, toml_text.dumps(settings | {"identity": f"keys/identities/{operator.id}"}).encode())
     if as_json:
         output.print_json({"fleet": fleet, "keys": keys, "config": operator_file, "invitations": files})
         return

@@ -54,6 +54,7 @@ from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import certificates
@@ -163,7 +164,7 @@ class Fleet(FleetProcesses):
         path = self.directory.config(gateway)
         table = tomllib.loads(path.read_text())
         table["upstream"]["broker"], table["broker"] = table["broker"], table["broker"] | {"port": port}
-        path.write_text(layout.toml(table))
+        path.write_text(toml_text.dumps(table))
         while True:
             with contextlib.suppress(ConnectionRefusedError):
                 (await asyncio.open_connection(layout.HOST, port))[1].close()

@@ -17,6 +17,7 @@ from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, Settings
 from fleetfed.sdk.local.report import RoundFacts, facts
 from fleetfed.sdk.local.run import write_data
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.trust.policy import Policy
@@ -94,7 +95,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     layout.write_roles(directory, tree, settings, port=port)
     for index, labels in wanted.labels.items():
         with directory.config(tree.devices[index].id).open("a") as file:
-            file.write(f"\n{layout.toml({'labels': labels})}")
+            file.write(f"\n{toml_text.dumps({'labels': labels})}")
     return port
 
 

@@ -8,13 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import tomli_w
-
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, BrokerEntry, Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.system.files import write_atomic
@@ -101,7 +100,7 @@ def write_invitation(
                 site=next((site for site, each in network.brokers.items() if each.id == member.id), member.site),
                 serial=member.serial,
                 files=files,
-                settings=tomli_w.dumps(settings),
+                settings=toml_text.dumps(settings),
             )
         )
     invitation = Invitation(fleet=keyring.fleet, ca=pin(ca), expires=now + LIFETIME, services=tuple(services))

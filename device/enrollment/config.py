@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared import toml_text
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
 
@@ -44,10 +44,5 @@ class EnrollmentConfig:
 
     def save(self, directory: Path) -> None:
         """Write the file into an identity directory."""
-        lines = (f"url = {_quote(self.url)}", f"hardware = {_quote(self.hardware)}", "")
-        write_atomic(directory / CONFIG_FILE, "\n".join(lines).encode())
-
-
-def _quote(text: str) -> str:
-    """Return a TOML string. Unlike JSON, TOML has no surrogate pairs and needs DEL to be escaped."""
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
+        text = toml_text.dumps({"url": self.url, "hardware": self.hardware})
+        write_atomic(directory / CONFIG_FILE, text.encode())

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared import toml_text
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
@@ -112,22 +113,22 @@ class Identity:
         certificate = self.certificate
         self.key.save(directory / KEY_FILE)
         write_atomic(directory / CERTIFICATE_FILE, self.encoded_certificate)
-        lines = [
-            f'fleet = "{certificate.fleet}"',
-            f'id = "{certificate.id}"',
-            f'role = "{certificate.role.name.lower()}"',
-            f'site = "{certificate.site}"',
-            f'authority = "{self.authority_key.hex()}"',
-        ]
+        table: dict[str, str | int] = {
+            "fleet": certificate.fleet,
+            "id": certificate.id,
+            "role": certificate.role.name.lower(),
+            "site": certificate.site,
+            "authority": self.authority_key.hex(),
+        }
         if self.issuer_key:
-            lines.append(f'issuer = "{self.issuer_key.hex()}"')
+            table["issuer"] = self.issuer_key.hex()
         if self.spent:
-            lines.append(f"spent = {self.spent}")
+            table["spent"] = self.spent
         if self.root:
             write_atomic(directory / TRUST_DIRECTORY / ROOT_FILE, self.root)
         if self.bundle:
             write_atomic(directory / TRUST_DIRECTORY / BUNDLE_FILE, self.bundle)
-        write_atomic(directory / FLEET_FILE, "\n".join((*lines, "")).encode())
+        write_atomic(directory / FLEET_FILE, toml_text.dumps(table).encode())
 
     def signer(self, *, sequence: Callable[[], int], randomness: Callable[[int], bytes]) -> Signer:
         """Return a signer in this identity's name.

@@ -15,6 +15,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import run
 from fleetfed.sdk.local import layout
+from fleetfed.shared import toml_text
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.interpreter import Model
@@ -23,7 +24,7 @@ from fleetfed.shared.wire.messages import Command
 
 async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
     config, identity = fleet.directory.path / "watcher.toml", fleet.directory.keys / "identities" / layout.WATCHER
-    config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": fleet.port}}))
+    config.write_text(toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": fleet.port}}))
     capsys.readouterr()
     assert await asyncio.to_thread(run, [*words, "--config", str(config)]) == 0
     return capsys.readouterr().out.splitlines()

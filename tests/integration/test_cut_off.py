@@ -13,14 +13,15 @@ from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, HOST, toml
+from fleetfed.sdk.local.layout import BROKER, HOST
+from fleetfed.shared import toml_text
 
 SITE_BROKER = "broker-north"
 
 
 def change(path: Path, **tables: Any) -> None:
     """Put tables in the place of those of the same name in a settings file."""
-    path.write_text(toml({**tomllib.loads(path.read_text()), **tables}))
+    path.write_text(toml_text.dumps({**tomllib.loads(path.read_text()), **tables}))
 
 
 def give_the_site_its_own_broker(fleet: LocalFleet, uplink: int) -> int:

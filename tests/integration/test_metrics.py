@@ -12,6 +12,7 @@ from fleetfed_testing.simulated_digits import DIGITS
 
 from fleetfed import Fleet, partition
 from fleetfed.sdk.local import layout
+from fleetfed.shared import toml_text
 from tests.sdk.test_callbacks import Recorder
 
 
@@ -32,7 +33,9 @@ async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path
             np.savez(tmp_path / f"{name}.npz", x=x, y=y)
         await local.start()
         config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER
-        config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}}))
+        config.write_text(
+            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}})
+        )
         fleet = Fleet(config, timeout=60)
 
         recorder = Recorder()

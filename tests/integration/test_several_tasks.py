@@ -18,7 +18,8 @@ from fleetfed_testing.random_kills import PRIVATE, SMALL_COHORT
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device.storage.ledger import Ledger
-from fleetfed.sdk.local.layout import COORDINATOR, toml
+from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.shared import toml_text
 from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.privacy.cost import add_costs, spent_epsilon
@@ -51,7 +52,7 @@ async def operate(fleet: LocalFleet, *arguments: object, code: int = 0) -> str:
 
 def append(fleet: LocalFleet, device: str, table: dict[str, Any]) -> None:
     with fleet.directory.config(device).open("a") as file:
-        file.write(f"\n{toml(table)}")
+        file.write(f"\n{toml_text.dumps(table)}")
 
 
 @pytest.mark.smoke

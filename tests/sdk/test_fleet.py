@@ -20,6 +20,7 @@ from fleetfed_testing.world_client import WorldClient
 from fleetfed import Fleet, federated_learning, partition, simulate
 from fleetfed.sdk.fleet import _follow
 from fleetfed.sdk.local import layout
+from fleetfed.shared import toml_text
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.policy import OtherCards
@@ -47,7 +48,9 @@ async def test_real_fleet_and_simulation_produce_identical_models(
         )
         await local.start(without=parts)
         config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER
-        config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}}))
+        config.write_text(
+            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}})
+        )
         # These calls are made while an event loop runs, as in a notebook.
         fleet = Fleet(config, timeout=60)
         with pytest.raises(RejectedError, match="incomplete"):

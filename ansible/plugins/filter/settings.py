@@ -8,7 +8,7 @@ import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import tomli_w
+import tomlkit
 
 
 def split_passwords(table: Mapping[str, Any], prefix: str) -> tuple[dict[str, Any], dict[str, str]]:
@@ -38,6 +38,12 @@ def split_passwords(table: Mapping[str, Any], prefix: str) -> tuple[dict[str, An
     return settings, files
 
 
+def to_toml(table: Mapping[str, Any]) -> str:
+    """Return a table as TOML."""
+    # Ansible passes subclasses of the built-in types, which JSON turns into plain ones.
+    return tomlkit.dumps(json.loads(json.dumps(table, default=str)))
+
+
 def to_assignments(table: Mapping[str, Any], prefix: str = "") -> list[str]:
     """Return ``NAME=VALUE`` for each entry, with JSON values and dotted names for nested entries."""
     found = []
@@ -60,7 +66,7 @@ class FilterModule:
         """Return the filters by name."""
         return {
             "from_toml": tomllib.loads,
-            "to_toml": lambda table, prefix: tomli_w.dumps(split_passwords(table, prefix)[0]),
+            "to_toml": lambda table, prefix: to_toml(split_passwords(table, prefix)[0]),
             "password_files": lambda table, prefix: split_passwords(table, prefix)[1],
             "task_settings": task_settings,
             "to_assignments": to_assignments,

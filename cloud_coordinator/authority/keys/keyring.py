@@ -30,10 +30,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Self
 
-import tomli_w
-
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole, Pki, external_expiries
-from fleetfed.shared import config
+from fleetfed.shared import config, toml_text
 from fleetfed.shared.audit.log import AuditEntry, AuditLog, current_user
 from fleetfed.shared.clock import DAY, format_time
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
@@ -201,7 +199,7 @@ class Keyring:
         keyring = cls(directory, fleet, authority)
         keyring._write(())
         # This file comes last because `load` reads it first: an incomplete directory is not a key directory.
-        text = tomli_w.dumps({"fleet": fleet, "authority": authority.public.hex()})
+        text = toml_text.dumps({"fleet": fleet, "authority": authority.public.hex()})
         write_atomic(directory / "fleet.toml", text.encode())
         return keyring
 

@@ -6,9 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import tomli_w
-
-from fleetfed.shared import config
+from fleetfed.shared import config, toml_text
 from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
@@ -55,7 +53,7 @@ class Network:
     def to_toml(self) -> bytes:
         """Return the content of the file."""
         brokers = {site: written_fields(each) for site, each in self.brokers.items()}
-        return tomli_w.dumps(written_fields(self) | {"brokers": brokers}).encode()
+        return toml_text.dumps(written_fields(self) | {"brokers": brokers}).encode()
 
     def broker_site(self, site: str) -> str:
         """Return the key in `brokers` of the broker that serves a site."""

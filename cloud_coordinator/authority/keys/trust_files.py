@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import tomli_w
-
+from fleetfed.shared import toml_text
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire.codec import written_fields
@@ -15,7 +14,7 @@ def render_policy(policy: Policy) -> str:
     if policy.privacy is not None:
         table["privacy"] = written_fields(policy.privacy)
     hashes = {name: [each.hex() for each in table[name]] for name in ("cards", "models")}
-    return tomli_w.dumps(table | hashes, indent=2)
+    return toml_text.dumps(table | hashes)
 
 
 def render_authorities(listed: dict[str, Authority]) -> str:
@@ -24,4 +23,4 @@ def render_authorities(listed: dict[str, Authority]) -> str:
         {"name": name, "key": each.public_key.hex(), "roles": [role.name.lower() for role in sorted(each.roles)]}
         for name, each in listed.items()
     ]
-    return tomli_w.dumps({"authority": entries}, indent=2)
+    return toml_text.dumps({"authority": entries})

@@ -17,7 +17,7 @@ from fleetfed.broker.inventory import BrokerMember, Inventory
 from fleetfed.broker.render import render_acl
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.sdk.local.layout import toml
+from fleetfed.shared import toml_text
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.topics import MemberKind
@@ -69,7 +69,9 @@ class Command:
             files = broker.pki.client(name, MemberRole.OPERATOR if name == "alice" else MemberRole.DEVICE)
             table |= {"tls": True, "ca": files.ca, "cert": files.cert, "key": files.key}
         path = directory / "member.toml"
-        path.write_text(toml({"identity": "identity", "state": "state", "other": 1, "broker": table | settings}))
+        path.write_text(
+            toml_text.dumps({"identity": "identity", "state": "state", "other": 1, "broker": table | settings})
+        )
         return path
 
     def run(self, path: Path, *options: str) -> tuple[int, str]:

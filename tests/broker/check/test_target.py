@@ -7,7 +7,7 @@ import json
 import pytest
 from fleetfed_testing.brokers import free_port
 
-from fleetfed.sdk.local.layout import toml
+from fleetfed.shared import toml_text
 from fleetfed.shared.system.files import lock_directory
 from tests.broker.check.command import ACL, Command, StartBroker
 
@@ -31,7 +31,7 @@ def test_check_of_a_possibly_running_member_requires_take_over(command: Command,
 def test_both_brokers_of_a_gateway_are_checked(command: Command, mosquitto_broker: StartBroker) -> None:
     path, port = command.write("g-1", mosquitto_broker(acl=ACL)), free_port()
     path.write_text(
-        path.read_text() + toml({"upstream": {"broker": {"host": "127.0.0.1", "port": port, "tls": False}}})
+        path.read_text() + toml_text.dumps({"upstream": {"broker": {"host": "127.0.0.1", "port": port, "tls": False}}})
     )
     status, text = command.run(path, "--json")
     site, above = json.loads(text)["brokers"].values()

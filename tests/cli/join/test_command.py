@@ -140,7 +140,7 @@ def test_coordinator_joins_the_hubs_host_only_with_one_host(hub: JoinedHub) -> N
 
 
 def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) -> None:
-    absent = ["aiohttp", "aiomqtt", "click", "cryptography", "rich", "sqlalchemy", "tomli_w", "fleetfed.sdk"]
+    absent = ["aiohttp", "aiomqtt", "click", "cryptography", "rich", "sqlalchemy", "fleetfed.sdk"]
     script = f"import sys; sys.modules |= dict.fromkeys({absent}); from fleetfed.cli.__main__ import main; main()"
     text = hub.invite()
     hub.run("invite gateway --site north --broker north.example")

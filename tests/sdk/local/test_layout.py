@@ -18,7 +18,8 @@ from fleetfed.gateway.config import load as load_gateway
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
-from fleetfed.sdk.local.layout import FleetDirectory, Settings, toml
+from fleetfed.sdk.local.layout import FleetDirectory, Settings
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
@@ -36,7 +37,7 @@ _TABLES = st.recursive(
 @hypothesis.settings(max_examples=30)
 @given(table=_TABLES)
 def test_generated_toml_round_trips_through_tomllib(table: dict[str, object]) -> None:
-    assert tomllib.loads(toml(table)) == table
+    assert tomllib.loads(toml_text.dumps(table)) == table
 
 
 def test_generated_config_loads_for_every_role(tmp_path: Path) -> None:

@@ -14,7 +14,8 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, toml
+from fleetfed.sdk.local.layout import BROKER
+from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
@@ -54,7 +55,7 @@ class Enrollment:
             "port": self.port,
             "broker": {"out": "broker"},
         }
-        (self.directory / "enroll.toml").write_text(toml(table))
+        (self.directory / "enroll.toml").write_text(toml_text.dumps(table))
         operator = self.fleet.directory.operator
         operator.write_text(f'hub = "https://localhost:{self.port}"\n{operator.read_text()}')
         path = self.fleet.directory.role(BROKER) / "broker.toml"
@@ -70,7 +71,7 @@ class Enrollment:
                 "crl": str(current / "crl.pem"),
             },
         }
-        path.write_text(toml(broker))
+        path.write_text(toml_text.dumps(broker))
 
     async def start(self) -> None:
         command = (sys.executable, "-P", "-m", "fleetfed.cli", "enroller", "run", "--dir", str(self.directory))

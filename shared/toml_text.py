@@ -1,0 +1,69 @@
+"""Write TOML, and edit it without losing comments. `tomllib` reads it.
+
+tomlkit is imported on demand, because a running device rarely writes TOML.
+"""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
+from typing import Any
+
+
+def dumps(table: Mapping[str, Any]) -> str:
+    """Return a table as TOML. Paths become strings."""
+    import tomlkit
+
+    return tomlkit.dumps(_prepared(table))
+
+
+def edited(text: str, table: Mapping[str, Any]) -> str:
+    """Return the valid TOML ``text``, changed so that it holds ``table``. Other lines and comments stay."""
+    import tomlkit
+
+    # Below a dotted key, tomlkit gives a new table a heading that captures the lines after it. Inline tables are safe.
+    for inline in (False, True):
+        document = tomlkit.parse(text)
+        with suppress(ValueError, tomlkit.exceptions.TOMLKitError):
+            _update(document, tomllib.loads(text), table, inline=inline)
+            result = tomlkit.dumps(document)
+            if tomllib.loads(result) == table:
+                return result
+    # The settings matter more than their layout.
+    comments = [line + "\n" for line in text.split("\n") if line.lstrip().startswith("#")]
+    return "".join(comments) + dumps(table)
+
+
+def _update(
+    document: MutableMapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any], *, inline: bool
+) -> None:
+    for key, value in new.items():
+        before = old.get(key)
+        if isinstance(value, dict) and isinstance(before, dict):
+            _update(document[key], before, value, inline=inline)
+        elif value != before or type(value) is not type(before):
+            document[key] = _prepared(value, inline=inline)
+    for key in old.keys() - new.keys():
+        del document[key]
+
+
+def _prepared(value: Any, *, inline: bool = False) -> Any:
+    """Return a value in the types that tomlkit writes as TOML 1.0."""
+    import tomlkit
+
+    if isinstance(value, Mapping):
+        table: MutableMapping[str, Any] = tomlkit.inline_table() if inline else {}
+        for key, item in value.items():
+            table[str(key)] = _prepared(item, inline=inline)
+        return table
+    if isinstance(value, list | tuple):
+        return [_prepared(item, inline=inline) for item in value]
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if isinstance(value, str) and "\x1b" in value:
+        # tomlkit writes this character as `\e`, which tomllib does not know.
+        parts = [tomlkit.string(part).as_string()[1:-1] for part in value.split("\x1b")]
+        return tomlkit.value('"' + "\\u001b".join(parts) + '"')
+    return value

@@ -1,0 +1,46 @@
+"""Writing and editing TOML."""
+
+import subprocess
+import sys
+import tomllib
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from fleetfed.shared import toml_text
+
+KEYS = st.from_regex(r"[a-z_. ]{1,4}", fullmatch=True)
+SCALARS = st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
+VALUES = st.recursive(
+    SCALARS | st.lists(SCALARS, max_size=3), lambda inner: st.dictionaries(KEYS, inner, max_size=3), max_leaves=8
+)
+
+
+@given(st.dictionaries(KEYS, VALUES, max_size=4))
+@example({"a": '\x1b\\e"\x7f\r'})
+def test_any_table_is_read_back_unchanged(table: dict[str, Any]) -> None:
+    assert tomllib.loads(toml_text.dumps(table)) == table
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# why\n[a]\nb = 1  # note\nold = 1\n",
+        "# why\na = {b = 1, old = 1}  # note\n",
+        "# why\na.b = 1  # note\na.old = 1\nz = 1\n",
+        "# why\n[a.x]\ny = 1\n[other]\n[a]\nb = 1  # note\n",
+    ],
+)
+def test_an_edit_keeps_comments_however_the_tables_are_written(text: str) -> None:
+    table = {"a": {"b": 2, "c": {"d": {"e": True}}, "f": 1}, "z": 1, "top": "x", "new": {"g": 1}}
+    result = toml_text.edited(text, table)
+    assert tomllib.loads(result) == table
+    assert "# why" in result
+    assert "# note" in result
+
+
+def test_a_device_starts_without_importing_the_writer() -> None:
+    script = "import sys, fleetfed.device.cli, fleetfed.device.run_command; sys.exit('tomlkit' in sys.modules)"
+    subprocess.run([sys.executable, "-P", "-c", script], check=True)
