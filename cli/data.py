@@ -11,6 +11,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
+from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 
@@ -65,7 +66,7 @@ def describe(
     if directory is None:
         if targets or ignore:
             raise click.UsageError("--target and --ignore need a DIRECTORY. Devices set their columns under [data].")
-        selected = dict(label.partition("=")[::2] for label in labels)
+        selected = parse_labels(labels)
         fleet = Fleet(operator_config(config), timeout=timeout)
         found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
     elif labels:

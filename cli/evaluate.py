@@ -11,6 +11,7 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import connected, control_options
 from fleetfed.cli.metrics import metric_option
 from fleetfed.sdk.client.evaluation import run_evaluation
+from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system import console
@@ -45,7 +46,7 @@ def evaluate(
 
     Ctrl-C only stops this command. To cancel the evaluation, run `fleetfed round abort`.
     """
-    wanted = dict(label.partition("=")[::2] for label in labels)
+    wanted = parse_labels(labels)
     command = commands.Evaluate(fraction=fraction, labels=wanted, metrics=tuple(map(Metric, metrics)))
     tell = partial(click.echo, err=True)
     row = connected(config, lambda client: run_evaluation(client, command, tell), timeout=timeout)

@@ -14,6 +14,7 @@ from fleetfed.cli import output
 from fleetfed.cli.control import ask, connected, control_options, operator_config
 from fleetfed.cli.options import key_directory_option
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
+from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import DeviceRow, GatewayDetails, Withdrawal, Withdrawals
@@ -116,7 +117,7 @@ def devices(
 
     The list can lag by seconds at small sites and by minutes at large ones.
     """
-    wanted = dict(label.partition("=")[::2] for label in labels)
+    wanted = parse_labels(labels)
     query = commands.ListDevices(
         site=site, state=state or "", outcome=outcome or "", reason=reason, labels=wanted, limit=limit
     )

@@ -8,6 +8,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, control_options
+from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
 from fleetfed.shared.system import console
@@ -62,7 +63,7 @@ def promote(
     Use --percent, --label or --site to make a canary release. The remaining devices receive it after the time set by
     `seconds` in [release], unless the canary devices hold it back.
     """
-    wanted = dict(label.partition("=")[::2] for label in labels)
+    wanted = parse_labels(labels)
     command = commands.PromoteRelease(version=version, percent=percent, labels=wanted, site=site)
     _show(result := ask(config, command, timeout=timeout), as_json)
     if any(row.state == "canary" and row.devices == 0 for row in result.releases):

@@ -7,9 +7,10 @@ import tomllib
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
+from fleetfed.shared.assignments import parse_value, split_assignment
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import files
@@ -71,27 +72,20 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
         # This default depends on ``cards``, which an assignment may set.
         del table["other_cards"]
     for assignment in assignments:
-        name, is_assignment, text = (part.strip() for part in assignment.partition("="))
-        if not is_assignment:
-            raise ConfigError(f"{assignment}: expected NAME=VALUE (such as minimum_cohort=10) or a single policy file")
+        name, text = split_assignment(
+            assignment, expected="NAME=VALUE (such as minimum_cohort=10) or a single policy file"
+        )
+        text = text.strip()
         if name == "version":
             raise ConfigError("`version` cannot be set, because policies are numbered automatically")
         if name == "privacy" and text == "none":
             table.pop(name, None)
             continue
         words = [word.strip(" \"'") for word in text.strip("[]").split(",")]
-        values = [word if name in _WORDS else _value(word) for word in words if word]
-        value = values if name in _LISTS else _value(text)
+        values = [word if name in _WORDS else parse_value(word) for word in words if word]
+        value = values if name in _LISTS else parse_value(text)
         if name.startswith("privacy."):
             table.setdefault("privacy", {})[name.removeprefix("privacy.")] = value
         else:
             table[name] = value
     return files.build_policy(table, where="policy")
-
-
-def _value(text: str) -> Any:
-    """Return a TOML value; a bare word is a string."""
-    try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text

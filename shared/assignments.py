@@ -1,0 +1,57 @@
+"""Parse ``KEY=VALUE``, as ``--set``, ``--label`` and policy changes take it."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterable
+from typing import Any
+
+from fleetfed.shared.errors import ConfigError
+
+
+def split_assignment(text: str, *, expected: str = "KEY=VALUE") -> tuple[str, str]:
+    """Return the key and the text of the value.
+
+    Raises:
+        ConfigError: The text has another form. The message describes the form as ``expected``.
+    """
+    key, equals, value = text.partition("=")
+    if not equals or not key.strip():
+        raise ConfigError(f"{text}: expected {expected}")
+    return key.strip(), value
+
+
+def parse_value(text: str) -> Any:
+    """Return a TOML value. Any other text is a string, because the shell has removed its quotes."""
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
+
+
+def parse_labels(texts: Iterable[str]) -> dict[str, str]:
+    """Return the labels that ``NAME=VALUE`` texts name. The errors are those of `split_assignment`."""
+    return dict(split_assignment(text, expected="a label as NAME=VALUE") for text in texts)
+
+
+def add_assignment(table: dict[str, Any], text: str) -> None:
+    """Add an assignment such as ``data.scale=0.5`` to a table.
+
+    Raises:
+        ConfigError: The text has another form, or treats an earlier value as a table.
+    """
+    key, given = split_assignment(text)
+    *parents, name = key.split(".")
+    value = parse_value(given)
+    if parents[-1:] == ["labels"] and not isinstance(value, str):
+        # A label is text, even if it looks like a number.
+        value = given
+    for parent in parents:
+        table = table.setdefault(parent, {})
+        if not isinstance(table, dict):
+            raise ConfigError(f"{text}: {parent} is a value, not a table")
+    # A whole table must not discard what other options have set in it, such as a minimum cohort.
+    before = table.get(name)
+    if isinstance(before, dict) and isinstance(value, dict):
+        value = before | value
+    table[name] = value
