@@ -101,6 +101,7 @@ def broker_tls(identity: Path) -> TlsFiles:
     tls = (identity / "tls").absolute()
     if not (tls / "crl.pem").exists():
         raise ConfigError(
-            f"{identity} has no broker identity; issue one with `fleetfed keys issue broker --role broker --host NAME`"
+            f"{identity} has no broker identity; run `fleetfed join` with the invitation again, "
+            "or name the directory of an identity with `--role broker`"
         )
     return TlsFiles(ca=tls / "ca.pem", cert=tls / "cert.pem", key=tls / "key.pem", crl=tls / "crl.pem")

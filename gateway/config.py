@@ -69,7 +69,7 @@ class GatewayConfig:
     """The content of ``gateway.toml``.
 
     Attributes:
-        identity: The identity directory, created by ``fleetfed keys issue``. Its certificate names the site that this
+        identity: The identity directory, created by `fleetfed join`. Its certificate names the site that this
             gateway serves.
         state: The directory for persistent state.
         broker: The connection to the broker of this gateway's site.

@@ -57,7 +57,7 @@ def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
                 return
     raise NoFreeSlotError(
         f"other processes on this machine are using all {len(slots)} connections for {config.client_id}. "
-        "Stop one of those processes, or create another operator with `fleetfed keys issue`."
+        "Stop one of those processes, or create another operator with `fleetfed invite operator`."
     )
 
 

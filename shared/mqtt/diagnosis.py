@@ -177,8 +177,8 @@ class ConnectionTrouble:
         uses = "uses" if taken_over else "may be using"
         again = "" if taken_over else f"the connection of {who} keeps dropping: "
         self._complain(
-            f"{again}another process {uses} the identity {who} (the same certificate). Stop one of them, or issue a "
-            "second identity with `fleetfed keys issue`"
+            f"{again}another process {uses} the identity {who} (the same certificate). Stop one of them, or give it "
+            "a second identity with `fleetfed invite`"
         )
         return taken_over
 

@@ -26,7 +26,7 @@ from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
-from fleetfed.shared.trust.keys import ISSUE_AGAIN, SigningKey, unreadable
+from fleetfed.shared.trust.keys import REPAIR, SigningKey, unreadable
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
 
@@ -80,23 +80,23 @@ class Identity:
         except OSError as error:
             raise unreadable(Path(error.filename), error) from error
         except KeyError as error:
-            raise ConfigError(f"{directory / FLEET_FILE}: {error.args[0]} is missing; {ISSUE_AGAIN}") from error
+            raise ConfigError(f"{directory / FLEET_FILE}: {error.args[0]} is missing; {REPAIR}") from error
         except (tomllib.TOMLDecodeError, TypeError, ValueError) as error:
-            raise ConfigError(f"{directory / FLEET_FILE}: {error}; {ISSUE_AGAIN}") from error
+            raise ConfigError(f"{directory / FLEET_FILE}: {error}; {REPAIR}") from error
         key = SigningKey.load(directory / KEY_FILE)
         try:
             certificate = certificates.verify(encoded, issuer or authority)
         except RemoteProtocolError as error:
-            raise ConfigError(f"{directory / CERTIFICATE_FILE}: {error}; {ISSUE_AGAIN}") from error
+            raise ConfigError(f"{directory / CERTIFICATE_FILE}: {error}; {REPAIR}") from error
         if certificate.public_key != key.public:
-            raise ConfigError(f"{directory}: the certificate does not match the key; issue the identity again")
+            raise ConfigError(f"{directory}: the certificate does not match the key; {REPAIR}")
         if role is not None and certificate.role not in (OPERATORS if role is Role.OPERATOR else {role}):
             raise ConfigError(
                 f"{directory}: {certificate.id} has the {certificate.role.name.lower()} role, but this command needs "
                 f"{role.name.lower()} credentials"
             )
         if issuer and certificate.role is not Role.DEVICE:
-            raise ConfigError(f"{directory}: an enrollment service can only certify devices; issue the identity again")
+            raise ConfigError(f"{directory}: an enrollment service can only certify devices; {REPAIR}")
         return cls(
             key=key,
             certificate=certificate,
@@ -157,5 +157,5 @@ def _read_trust(path: Path) -> bytes:
     except OSError as error:
         raise unreadable(path, error) from error
     if not data:
-        raise ConfigError(f"{path}: the file is empty; {ISSUE_AGAIN}")
+        raise ConfigError(f"{path}: the file is empty; {REPAIR}")
     return data

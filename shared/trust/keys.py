@@ -29,13 +29,18 @@ _Sign = Callable[[bytes], bytes]
 _SEED_SIZE = 32
 _PROTECTED: Final = re.compile(rb"fleetfed-key (passphrase|pkcs11|tpm) ([0-9a-f]{64})\n([ -~]+)\n?")
 _PROBE: Final = b"fleetfed/1 key check"
-ISSUE_AGAIN: Final = "issue the identity again with `fleetfed keys issue`"
+REPAIR: Final = "run `fleetfed join` with the invitation again, or restore the identity directory from a backup"
 """The remedy for a corrupt identity."""
+
+
+def is_key_file(data: bytes) -> bool:
+    """Return whether data has the form in which `SigningKey.save` writes a key."""
+    return len(data) == _SEED_SIZE or _PROTECTED.fullmatch(data) is not None
 
 
 def unreadable(path: Path, error: OSError) -> ConfigError:
     """Return the error for a file of an identity that cannot be read."""
-    remedy = "copy the whole identity directory, or create one with `fleetfed keys issue`"
+    remedy = REPAIR
     if isinstance(error, PermissionError):
         remedy = "make the user that runs this process the owner of the identity directory (`chown -R`)"
     return ConfigError(f"{path}: {error.strerror}; {remedy}")
@@ -101,7 +106,7 @@ class SigningKey:
             kind, public, data = (each.decode() for each in found.groups())
             key = cls(bytes.fromhex(public), stored, partial(_open_protected, kind, data, path))
         else:
-            raise ConfigError(f"{path}: expected a key of {_SEED_SIZE} bytes, found {len(stored)}; {ISSUE_AGAIN}")
+            raise ConfigError(f"{path}: expected a key of {_SEED_SIZE} bytes, found {len(stored)}; {REPAIR}")
         if mode & 0o077:
             raise ConfigError(f"{path}: other users can read this key; run `chmod 600 {path}`")
         return key
@@ -132,7 +137,7 @@ class SigningKey:
         if self._sign is None:
             sign = self._open()
             if not signature_is_good(self.public, _PROBE, sign(_PROBE)):
-                raise ConfigError(f"the private key does not match the public key {self.id.hex()}; {ISSUE_AGAIN}")
+                raise ConfigError(f"the private key does not match the public key {self.id.hex()}; {REPAIR}")
             self._sign = sign
         return self._sign
 

@@ -17,6 +17,7 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
+from fleetfed.shared.trust.keys import REPAIR
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import KeyId, digest
@@ -173,7 +174,7 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
         pinned_set = TrustSet(identity.root)
     except RemoteProtocolError as error:
         raise ConfigError(
-            f"the identity directory's {TRUST_DIRECTORY}/root.json is invalid: {error}; issue the identity again"
+            f"the identity directory's {TRUST_DIRECTORY}/root.json is invalid: {error}; {REPAIR}"
         ) from error
     kept = _read(path)
     if kept is not None and _same_fleet(kept, identity, pinned):

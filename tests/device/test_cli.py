@@ -119,7 +119,7 @@ def _append(text: str) -> Callable[[Path], None]:
         (_append("keepalife = 9\n"), "did you mean 'keepalive'?"),
         (_append('[run]\nstop_as = "gone"\n'), "run.stop_as: 'gone' is not one of: sleeping, disconnected"),
         (lambda directory: (directory / "identity" / "certificate.bin").write_bytes(b"x"), "bad_certificate"),
-        (lambda directory: (directory / "identity" / "signing.key").unlink(), "fleetfed keys issue"),
+        (lambda directory: (directory / "identity" / "signing.key").unlink(), "fleetfed join"),
         (lambda directory: (directory / "identity" / "signing.key").chmod(0o644), "chmod 600"),
         (lambda directory: (directory / "data.npz").unlink(), "data.npz: No such file"),
         (_edit("data.npz", "text"), "not a readable .npz"),

@@ -43,14 +43,14 @@ def test_identity_round_trips_through_disk_with_key_mode_600(saved: Path) -> Non
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json", "trust/bundle.bin"])
 def test_missing_identity_file_error_includes_file_name_and_remedy(saved: Path, name: str) -> None:
     (saved / name).unlink()
-    with pytest.raises(ConfigError, match=rf"{name}.*fleetfed keys issue"):
+    with pytest.raises(ConfigError, match=rf"{name}.*fleetfed join"):
         Identity.load(saved)
 
 
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json"])
 def test_empty_identity_file_error_includes_file_name_and_remedy(saved: Path, name: str) -> None:
     (saved / name).write_bytes(b"")
-    with pytest.raises(ConfigError, match=rf"{name}: .*; issue the identity again with `fleetfed keys issue`"):
+    with pytest.raises(ConfigError, match=rf"{name}: .*; run `fleetfed join` with the invitation again"):
         Identity.load(saved)
 
 

@@ -233,7 +233,7 @@ def test_reissued_identity_updates_the_root_and_keeps_stored_metadata(tmp_path: 
 
 
 def test_corrupt_pinned_root_error_suggests_reissuing_the_identity(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="issue the identity again"):
+    with pytest.raises(ConfigError, match="fleetfed join"):
         opened(tmp_path / "t", replace(member(Owners(), "d-1"), root=b"{}"))
 
 
