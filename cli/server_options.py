@@ -14,6 +14,7 @@ from fleetfed.cli.options import combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
 from fleetfed.shared.node.hub_client import PORT
+from fleetfed.shared.trust.invitation_content import DATA_SUFFIXES
 
 BROKER_PORT: Final = 8883
 FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
@@ -68,7 +69,10 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
 
     run = as_run(model)
     files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
-    return files | ({f"validation{''.join(validation.suffixes)}": validation.read_bytes()} if validation else {})
+    if validation is not None:
+        suffixes = [each.lower() for each in validation.suffixes if each.lower() in DATA_SUFFIXES]
+        files[f"validation{''.join(suffixes)}"] = validation.read_bytes()
+    return files
 
 
 def require_new(path: Path, option: str) -> Path:

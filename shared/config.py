@@ -73,7 +73,9 @@ def build(cls: type[T], table: dict[str, Any], *, where: str, base: Path = Path(
         raise ConfigError(f"{where}: {error}") from error
 
 
-def merge(hint: Any, base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def merge(
+    hint: Any, base: Mapping[str, Any], changes: Mapping[str, Any], *, keep_entries: bool = False
+) -> dict[str, Any]:
     """Return the table ``base`` with ``changes``, for `build` to check.
 
     Nested tables of settings are merged key by key. Any other value, such as a map of labels, is replaced. If a change
@@ -83,15 +85,31 @@ def merge(hint: Any, base: Mapping[str, Any], changes: Mapping[str, Any]) -> dic
         hint: the dataclass that the tables describe, or a union of tagged dataclasses.
         base: a valid table.
         changes: the values that take precedence.
+        keep_entries: whether maps, such as labels and tasks, are also merged key by key.
     """
     given, kinds = {**base, **changes}, _kinds(hint)
     named = (kind for kind in kinds if (tag := schema.tag_of(kind)) and given.get(tag[0]) == tag[1])
     settings = _settings(next(named, kinds[0]))
     merged = {name: value for name, value in base.items() if name in settings}
     for name, value in changes.items():
-        nested = isinstance(value, dict) and _kinds(settings.get(name))
-        merged[name] = merge(settings[name], base.get(name) or {}, value) if nested else value
+        merged[name] = _merge_value(settings.get(name), base.get(name), value, keep_entries)
     return merged
+
+
+def _merge_value(hint: Any, before: Any, value: Any, keep_entries: bool) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if not isinstance(before, Mapping):
+        before = {}
+    if _kinds(hint):
+        return merge(hint, before, value, keep_entries=keep_entries)
+    if not keep_entries:
+        return value
+    entry = typing.get_args(hint)[1] if typing.get_origin(hint) in (dict, Mapping) else None
+    entries = dict(before)
+    for name, item in value.items():
+        entries[name] = _merge_value(entry, before.get(name), item, keep_entries)
+    return entries
 
 
 def _kinds(hint: Any) -> list[Any]:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from fleetfed.cli import exits
-from fleetfed.cli.join import foreground, systemd
+from fleetfed.cli.join import first_boot, foreground, systemd
 from fleetfed.cli.join.install import Installation, check_date
+from fleetfed.cli.join.owner import as_owner, other_owner
 from fleetfed.cli.join.parser import VARIABLE, make_parser
-from fleetfed.cli.join.services import KINDS, LocalService
-from fleetfed.cli.join.settings import merged, parse_assignments
+from fleetfed.cli.join.services import KINDS, JoinRecord, LocalService
+from fleetfed.cli.join.settings import parse_changes
 from fleetfed.cli.join.unit import render_unit
 from fleetfed.shared import config
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
@@ -48,7 +49,7 @@ def _check(options: argparse.Namespace) -> int:
 
 
 def _join(options: argparse.Namespace) -> int:
-    invitation = _read_invitation(options.invitation or os.environ.get(VARIABLE, ""))
+    invitation = _take_invitation(options)
     services = _services(options, invitation)
     _check_options(options, invitation, services)
     is_operator = services[0].name == "operator"
@@ -58,28 +59,63 @@ def _join(options: argparse.Namespace) -> int:
     if not is_operator:
         _check_host(options, services)
     installations = _plan(options, invitation, services)
-    for each in installations if uses_systemd else ():
-        render_unit(each.service, each.table)
+    if uses_systemd:
+        for each in installations:
+            render_unit(each.service, each.table)
     if invitation is not None and options.first_boot:
         check_date(invitation)
-        systemd.join_at_first_boot(invitation, installations[0].table, ["--tpm"] if options.tpm else [])
+        first_boot.prepare(invitation, installations[0].table, ["--tpm"] if options.tpm else [])
         return _report(options, {}, "Each copy of this system joins at its next boot. Shut down, and copy the disk.")
     if (uses_systemd or options.run) and any(each.name == "broker" for each in services):
         _require_mosquitto(install=uses_systemd)
+
     changes = [each.apply() for each in installations]
     if options.request:
         return _report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
         return foreground.run(services)
+    if uses_systemd:
+        if services[0].name == "device":
+            first_boot.erase_invitation()
+        return _start(options, installations, changes)
     outcomes: _Outcomes = dict.fromkeys(services, (None, ""))
     if is_operator:
-        outcomes[services[0]] = _try_operator(services[0].config_file, options.timeout)
-    for each in installations if uses_systemd else ():
-        changes.append(systemd.start(each.service, each.table))
-        # A service depends on the earlier ones, so waiting is futile after one has failed.
-        has_failed = any(connected is False for connected, _ in outcomes.values())
-        outcomes[each.service] = systemd.wait(each.service, 0 if has_failed else options.timeout)
+        operator = services[0]
+        # The settings name the key, which can name a library. So root does not load another account's.
+        is_connected, problem = as_owner(
+            operator.directory,
+            lambda: _try_operator(operator.config_file, options.timeout),
+            seconds=options.timeout + 60,
+        )
+        outcomes[operator] = bool(is_connected), str(problem)
     return _report(options, outcomes, changed=any(changes))
+
+
+def _start(options: argparse.Namespace, installations: list[Installation], changes: list[bool]) -> int:
+    """Start the services under systemd, and report on them."""
+    outcomes: _Outcomes = {}
+    timeout, changed = options.timeout, False
+    for each, has_changed in zip(installations, changes, strict=True):
+        is_relinked = systemd.hand_over(each.service)
+        changed |= systemd.start(each.service, each.table, restart=has_changed or is_relinked)
+        is_connected, problem = systemd.wait(each.service, timeout)
+        outcomes[each.service] = is_connected, problem
+        if not is_connected:
+            # A service depends on the earlier ones, so waiting is futile after one has failed.
+            timeout = 0
+    return _report(options, outcomes, changed=changed)
+
+
+def _take_invitation(options: argparse.Namespace) -> Invitation | None:
+    # An invitation is a secret, and a service passes its environment on to hooks and trainers.
+    from_environment = os.environ.pop(VARIABLE, "")
+    given = options.invitation or from_environment
+    if given == str(first_boot.INVITATION) and options.dir is None and _service(options, "device").record():
+        # The first boot's unit repeats its command until the device is connected. It has already enrolled.
+        first_boot.erase_invitation()
+        options.tpm, options.only = False, ["device"]
+        return None
+    return _read_invitation(given)
 
 
 def _read_invitation(given: str) -> Invitation | None:
@@ -97,16 +133,33 @@ def _service(options: argparse.Namespace, name: str) -> LocalService:
         raise ConfigError(f"the invitation has the unknown service {name!r}. Install the operator's FleetFed version")
     if name == "operator":
         return LocalService(name, (options.dir or user_operator_file().parent).absolute())
-    return LocalService(name, systemd.home(name) if options.dir is None else options.dir.absolute() / name)
+    if options.dir is None:
+        return systemd.local_service(name)
+    return LocalService(name, options.dir.absolute() / name)
 
 
-def _joined(options: argparse.Namespace) -> list[str]:
-    return [name for name in KINDS if name != "operator" and _service(options, name).record()]
+def _records(services: Iterable[LocalService]) -> dict[LocalService, JoinRecord]:
+    records = {}
+    for service in services:
+        record = service.record()
+        if record is not None:
+            records[service] = record
+    return records
+
+
+def _joined(options: argparse.Namespace) -> dict[LocalService, JoinRecord]:
+    """Return the records of this machine's servers and its device."""
+    return _records(_service(options, name) for name in KINDS if name != "operator")
 
 
 def _services(options: argparse.Namespace, invitation: Invitation | None) -> list[LocalService]:
     """Return the services of the invitation, or else those that have joined."""
-    names = _joined(options) if invitation is None else [each.service for each in invitation.services] or ["device"]
+    if invitation is None:
+        names = [each.name for each in _joined(options)]
+    elif invitation.services:
+        names = [each.service for each in invitation.services]
+    else:
+        names = ["device"]
     if not names:
         raise ConfigError(
             f"this machine has not joined a fleet. Pass the output of `fleetfed invite`, or set {VARIABLE}"
@@ -122,17 +175,23 @@ def _check_options(options: argparse.Namespace, invitation: Invitation | None, s
             raise ConfigError(f"--{name.replace('_', '-')} needs the output of `fleetfed invite device`")
     if options.run and (options.dir is None or services[0].name == "operator"):
         raise ConfigError("--run needs --dir DIRECTORY, and the invitation of a server or a device")
+    for each in services:
+        if options.run and other_owner(each.directory):
+            raise ConfigError(
+                f"--run would let root run the settings in {each.directory}, which another account controls. Run the "
+                "command as that account"
+            )
     if options.first_boot and (options.dir or options.hardware or options.request or options.response):
         raise ConfigError("--first-boot cannot be combined with --dir, --hardware, --request or --response")
     if (options.first_boot or (options.request and not options.replace)) and services[0].record():
-        raise ConfigError(f"this machine already has an identity. Stop the device, and delete {services[0].directory}")
+        raise ConfigError(f"this machine already has an identity. Stop the device, and delete {services[0].places}")
 
 
 def _check_host(options: argparse.Namespace, services: list[LocalService]) -> None:
     def is_shared(names: set[str]) -> bool:
         return "coordinator" in names and not names.isdisjoint({"enroller", "gateway"})
 
-    before = set(_joined(options))
+    before = {each.name for each in _joined(options)}
     if is_shared(before | {each.name for each in services}) and not is_shared(before):
         if not options.one_host:
             raise ConfigError(f"{_SHARED_HOST}. Use another host, or accept that with --one-host")
@@ -142,17 +201,28 @@ def _check_host(options: argparse.Namespace, services: list[LocalService]) -> No
 def _plan(
     options: argparse.Namespace, invitation: Invitation | None, services: list[LocalService]
 ) -> list[Installation]:
-    declared, changes = config.read(options.settings) if options.settings else {}, parse_assignments(options.set)
+    declared = config.read(options.settings) if options.settings else {}
+    changes = parse_changes(options.set)
     if options.data:
-        changes = merged(changes, {"device": {"data": {"path": str(options.data.absolute())}}})
+        data = changes.setdefault("device", {}).setdefault("data", {})
+        if not isinstance(data, dict):
+            raise ConfigError("--set device.data: expected a table of settings")
+        data["path"] = str(options.data.absolute())
     names = [each.name for each in services]
     unknown = [name for name, table in declared.items() if name not in KINDS or not isinstance(table, dict)]
-    if unknown := unknown or sorted(changes.keys() - set(names)):
+    unknown += sorted(changes.keys() - set(names))
+    if unknown:
         raise ConfigError(f"there are settings for {unknown[0]!r}, but the services here are: {', '.join(names)}")
-    return [
-        Installation(each, invitation, options, declared=declared.get(each.name), changes=changes.get(each.name, {}))
-        for each in services
-    ]
+
+    # An operator's files are in a user's home, and have nothing to do with the machine's services.
+    joined = _records(services) if names == ["operator"] else _joined(options)
+    installations = []
+    for each in services:
+        own_declared, own_changes = declared.get(each.name), changes.get(each.name, {})
+        installations.append(
+            Installation(each, invitation, options, joined=joined, declared=own_declared, changes=own_changes)
+        )
+    return installations
 
 
 def _require_mosquitto(*, install: bool) -> None:
@@ -178,7 +248,8 @@ def _try_operator(path: Path, seconds: float) -> tuple[bool, str]:
 def _report(options: argparse.Namespace, outcomes: _Outcomes, note: str = "", *, changed: bool = True) -> int:
     rows, lines = [], [note] if note else []
     for service, (connected, problem) in outcomes.items():
-        name = record.id if (record := service.record()) else ""
+        record = service.record()
+        name = record.id if record else ""
         rows.append({"service": service.name, "id": name, "directory": str(service.directory), "problem": problem})
         if connected is None:
             text = f"installed in {service.directory}. Add --run to start it"
@@ -186,7 +257,8 @@ def _report(options: argparse.Namespace, outcomes: _Outcomes, note: str = "", *,
             text = f"connected, but {problem}" if problem else "connected"
         else:
             text = problem or "not connected"
-        lines.append(f"{service.name if name == service.name else f'{service.name} {name}'}: {text}")
+        title = name if name == service.name else f"{service.name} {name}"
+        lines.append(f"{title}: {text}")
     if options.json:
         print(console.to_json({"changed": changed, "services": rows}))
     else:

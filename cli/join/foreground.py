@@ -7,14 +7,11 @@ import signal
 import subprocess
 from collections.abc import Sequence
 
-from fleetfed.cli.join.parser import VARIABLE
 from fleetfed.cli.join.services import LocalService
 
 
 def run(services: Sequence[LocalService]) -> int:
     """Run services until one exits, or until SIGTERM or SIGINT; return the exit code."""
-    # An invitation is a secret, and a service passes its environment on to hooks and trainers.
-    os.environ.pop(VARIABLE, None)
     commands = [each.command() for each in services]
     if len(commands) == 1:
         os.execv(commands[0][0], commands[0])  # noqa: S606 - our own program

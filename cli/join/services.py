@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import pkgutil
 import sys
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cli.join.anchor import Anchor
+from fleetfed.cli.join.owner import as_owner, read_text
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
@@ -64,6 +68,7 @@ class JoinRecord:
 
     Attributes:
         fleet, ca: As in the invitation. The pin is in hex.
+        anchor: The authority and the roots that a later invitation must come from.
         id, site, serial, settings: As in `ServiceFiles`.
         hardware, token: The board on which a device enrolled, and the hash of its token.
         tpm: Whether a device's key is sealed to the TPM.
@@ -72,6 +77,7 @@ class JoinRecord:
 
     fleet: str
     ca: str
+    anchor: Anchor
     id: str
     site: str = ""
     serial: int = 0
@@ -81,18 +87,49 @@ class JoinRecord:
     tpm: bool = False
     standby: bool = False
 
+    @classmethod
+    def from_json(cls, text: str) -> JoinRecord:
+        """Parse a record; raise `ValueError` or `ConfigError` if it is corrupt."""
+        record = config.build(cls, json.loads(text), where="the record")
+        if not record.anchor.roots:
+            raise ConfigError("the record has no root")
+        tomllib.loads(record.settings)
+        return record
+
+    def to_json(self) -> str:
+        """Return the content of ``joined.json``."""
+        return json.dumps(self, default=written_fields, indent=2)
+
 
 @dataclass(frozen=True, slots=True)
 class LocalService:
-    """A service on this machine: a key of `KINDS`, and an absolute directory that need not exist yet."""
+    """A service on this machine.
+
+    Attributes:
+        name: A key of `KINDS`.
+        directory: The absolute directory that the service owns. It need not exist yet.
+        control: Under systemd, root's directory for the service's settings and record. Root renders the unit from
+            them, so the service must be unable to replace them. None if they are in ``directory``.
+    """
 
     name: str
     directory: Path
+    control: Path | None = None
 
     @property
     def config_file(self) -> Path:
-        """The path of its configuration."""
+        """The path at which the service reads its settings. With `control`, it is a symlink to `settings_file`."""
         return self.directory / KINDS[self.name].file
+
+    @property
+    def settings_file(self) -> Path:
+        """The path at which `fleetfed join` reads and writes the settings."""
+        return (self.control or self.directory) / KINDS[self.name].file
+
+    @property
+    def places(self) -> str:
+        """The directories to delete in order to leave the fleet, for messages."""
+        return f"{self.directory} and {self.control}" if self.control else str(self.directory)
 
     def record(self) -> JoinRecord | None:
         """Return how the service joined; None if it has not.
@@ -100,19 +137,30 @@ class LocalService:
         Raises:
             StorageError: The record is corrupt.
         """
-        path = self.directory / "joined.json"
+        path = self.settings_file.with_name("joined.json")
         try:
-            return config.build(JoinRecord, json.loads(path.read_bytes()), where=str(path))
-        except FileNotFoundError:
-            return None
+            text = read_text(path)
+            return None if text is None else JoinRecord.from_json(text)
         except (ValueError, ConfigError) as error:
-            raise StorageError(f"{path} is corrupt: {error}. Restore it from a backup") from error
+            raise StorageError(f"{path} is corrupt: {error}. Delete it, and join again with the invitation") from error
 
     def save_record(self, record: JoinRecord) -> None:
         """Replace the record."""
-        write_atomic(
-            self.directory / "joined.json", json.dumps(record, default=written_fields, indent=2).encode(), mode=0o600
-        )
+        _write(self.settings_file.with_name("joined.json"), record.to_json().encode())
+
+    def save_settings(self, data: bytes) -> None:
+        """Replace the settings."""
+        _write(self.settings_file, data, keep_group=self.control is not None)
+
+    def schema(self) -> Any:
+        """Return the class of the service's settings.
+
+        Raises:
+            ConfigError: The role's libraries are not installed.
+        """
+        kind = KINDS[self.name]
+        extras.require(kind.extra, *kind.libraries, purpose=f"the {self.name}")
+        return pkgutil.resolve_name(f"fleetfed.{kind.schema}")
 
     def validate(self, table: dict[str, Any]) -> Any:
         """Return the service's configuration object for a table of settings.
@@ -120,32 +168,52 @@ class LocalService:
         Raises:
             ConfigError: A setting is invalid, or the role's libraries are not installed.
         """
-        kind = KINDS[self.name]
-        extras.require(kind.extra, *kind.libraries, purpose=f"the {self.name}")
-        if self.name == "device" and isinstance(broker := table.get("broker", {}), dict):
+        broker = table.get("broker", {})
+        if self.name == "device" and isinstance(broker, dict):
             # The hub assigns the real host.
             table = table | {"broker": {"host": "broker.invalid"} | broker}
-        schema = pkgutil.resolve_name(f"fleetfed.{kind.schema}")
-        return config.build(schema, table, where=kind.file, base=self.directory)
+        return config.build(self.schema(), table, where=KINDS[self.name].file, base=self.directory)
 
     def command(self) -> list[str]:
         """Return the command that runs the service."""
-        words = (
-            each.format(file=self.config_file, directory=self.directory) for each in KINDS[self.name].command.split()
-        )
+        words = [sys.executable, "-P", "-m"]
+        for word in KINDS[self.name].command.split():
+            words.append(word.format(file=self.config_file, directory=self.directory))
         record = self.record()
-        return [sys.executable, "-P", "-m", *words, *(["--standby"] if record and record.standby else [])]
+        if record is not None and record.standby:
+            words.append("--standby")
+        return words
 
     def problem(self, pid: int | None = None) -> str:
         """Return why the service cannot work, or an empty string. With ``pid``, only that process's status counts."""
+        max_age = health.OLD
+        if self.name == "device":
+            from fleetfed.device.reporting.status import MAX_AGE
+
+            max_age = MAX_AGE
+        return str(as_owner(self.directory, lambda: self._read_problem(pid, max_age)))
+
+    def _read_problem(self, pid: int | None, max_age: float) -> str:
         state = self.directory / config.read(self.config_file).get("state", "state")
-        # A device need not join the default task.
-        paths = [*state.glob("status.json"), *(state.glob("tasks/*/status.json") if self.name == "device" else ())]
-        status = max(map(health.read, paths), key=lambda each: each.get("updated", 0), default=None)
+        paths = list(state.glob("status.json"))
+        if self.name == "device":
+            # A device need not join the default task.
+            paths += state.glob("tasks/*/status.json")
+        statuses = [health.read(path) for path in paths if path.is_file()]
+        status = max(statuses, key=lambda each: each.get("updated", 0), default=None)
         if status is None or pid not in (None, status.get("pid")):
             return "it has not reported its status yet"
-        if self.name != "device":
-            return health.find_problem(status, now=unix_ms())
-        from fleetfed.device.reporting.status import MAX_AGE
+        return health.find_problem(status, now=unix_ms(), old=max_age)
 
-        return health.find_problem(status, now=unix_ms(), old=MAX_AGE)
+
+def _write(path: Path, data: bytes, *, keep_group: bool = False) -> None:
+    """Replace a private file. With ``keep_group``, the group that could read the old file can read the new one."""
+
+    def write() -> None:
+        old = path.stat() if keep_group and path.exists() else None
+        write_atomic(path, data, mode=0o600)
+        if old is not None:
+            os.chown(path, -1, old.st_gid)
+            path.chmod(old.st_mode & 0o640)
+
+    as_owner(path.parent, write)

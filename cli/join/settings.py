@@ -1,65 +1,93 @@
-"""Combine an invitation's settings with the user's, and write them as TOML, for which devices have no library."""
+"""Combine a service's settings from its invitation, its file and the command line."""
 
 from __future__ import annotations
 
-import json
-import re
+import sys
 import tomllib
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
+from fleetfed.cli.join.owner import read_text
+from fleetfed.cli.join.services import LocalService
+from fleetfed.shared import config, toml_text
+from fleetfed.shared.assignments import add_assignment, split_assignment
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import console
+from fleetfed.shared.trust.invitation_content import flattened
 
 Table = dict[str, Any]
 
-
-def merged(base: Table, changes: Table) -> Table:
-    """Return ``base`` with ``changes``. Nested tables are merged key by key."""
-    # The settings of one aggregation mode are invalid in the other.
-    if changes.get("mode") == "plain" != base.get("mode"):
-        return changes
-    nested = (key for key, value in changes.items() if isinstance(value, dict) and isinstance(base.get(key), dict))
-    return base | changes | {key: merged(base[key], changes[key]) for key in nested}
+_HEADING: Final = "# See docs/reference/settings.md. After a change, run `fleetfed join` again.\n"
+_FORM: Final = "SERVICE.SETTING=VALUE, such as device.data.scale=0.5"
 
 
-def parse_assignments(assignments: Iterable[str]) -> Table:
-    """Return the table for texts such as ``device.data.scale=0.5``. A value that is not TOML is a string.
+def parse_changes(assignments: Iterable[str]) -> Table:
+    """Return a table for each service that the options ``--set`` name.
 
     Raises:
-        ConfigError: A text has another form.
+        ConfigError: An option has another form.
     """
-    table: Table = {}
+    changes: Table = {}
     for text in assignments:
-        key, equals, given = text.partition("=")
-        if not equals or "." not in key:
-            raise ConfigError(f"--set {text}: expected SERVICE.SETTING=VALUE, such as device.data.scale=0.5")
+        key, _ = split_assignment(text, expected=_FORM)
+        if "." not in key:
+            raise ConfigError(f"{text}: expected {_FORM}")
+        add_assignment(changes, text)
+    return changes
+
+
+class SettingsFile:
+    """The settings that a service has now.
+
+    Attributes:
+        current: The file's table; None if it is missing.
+
+    Raises:
+        ConfigError: The file is corrupt.
+    """
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+        self._text = read_text(service.settings_file)
+        self.current: Table | None = None
         try:
-            value = tomllib.loads(f"value = {given}")["value"]
-        except tomllib.TOMLDecodeError:
-            value = given
-        for name in reversed(key.strip().split(".")):
-            value = {name: value}
-        table = merged(table, value)
-    return table
+            if self._text is not None:
+                self.current = tomllib.loads(self._text)
+        except tomllib.TOMLDecodeError as error:
+            raise ConfigError(
+                f"{service.settings_file} is not valid TOML: {error}. Correct it, or delete it and join again to get "
+                "the invitation's settings"
+            ) from error
 
+    def combine(self, *, invited: Table, earlier: Table, declared: Table | None, changes: Table) -> Table:
+        """Return the settings that the service will have.
 
-def to_toml(table: Table, prefix: str = "") -> str:
-    """Return a table as TOML, with a heading for each nested table."""
-    tables = {prefix + _key(key): value for key, value in table.items() if isinstance(value, dict)}
-    lines = [f"{_key(key)} = {_value(value)}\n" for key, value in table.items() if not isinstance(value, dict)]
-    return "".join([*lines, *(f"\n[{name}]\n{to_toml(value, name + '.')}" for name, value in tables.items())])
+        Args:
+            invited: The settings in its latest invitation.
+            earlier: The settings in the invitation that the file began with.
+            declared: Settings that replace all but the invitation's. None keeps the file's.
+            changes: Settings that take precedence.
+        """
+        if declared is not None or not self.current:
+            base = self._merge(invited, declared or {})
+        else:
+            news = {key: value for key, value in invited.items() if earlier.get(key) != value}
+            base = self._merge(self.current, news, warn=True)
+        return self._merge(base, changes, warn=True)
 
+    def text_for(self, table: Table) -> bytes:
+        """Return the file's new content, with the comments that it has now."""
+        if self._text is None:
+            return (_HEADING + toml_text.dumps(table)).encode()
+        return toml_text.edited(self._text, table).encode()
 
-def _key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _value(key)
-
-
-def _value(value: object) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items()) + "}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_value, value))}]"
-    if isinstance(value, str | bool):
-        # Unlike JSON, TOML has no surrogate pairs and needs DEL to be escaped.
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    return str(value)
+    def _merge(self, base: Table, changes: Table, *, warn: bool = False) -> Table:
+        if not changes:
+            return base
+        merged = config.merge(self._service.schema(), base, changes, keep_entries=True)
+        kept = dict(flattened(merged))
+        for name, value in flattened(base):
+            if warn and name not in kept and value != {}:
+                message = f"warning: removing {self._service.name}.{name}, which the new settings do not allow."
+                console.print_lines(message, file=sys.stderr)
+        return merged

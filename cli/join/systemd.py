@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 import os
 import pwd
 import shutil
 import subprocess
+import sys
 import time
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
-from fleetfed.cli.join.settings import Table, to_toml
-from fleetfed.cli.join.unit import render_first_boot, render_unit
+from fleetfed.cli.join.settings import Table
+from fleetfed.cli.join.unit import render_unit, unit_word
+from fleetfed.shared.assignments import split_assignment
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.invitation import Invitation
 
 _UNITS: Final = Path("/etc/systemd/system")
-_IMAGE: Final = Path("/etc/fleetfed")
+CONTROL: Final = Path("/etc/fleetfed")
+"""Holds a directory of root's for each service, with its settings and its record."""
 _LINKS: Final = Path("/var/lib/fleetfed")
 """Where applications look for the released models."""
 _SETTLE: Final = 10.0
@@ -32,9 +36,9 @@ _STEADY: Final = 3.0
 """Seconds that a connection must last. A broker accepts a member that its access list lacks, until that publishes."""
 
 
-def home(name: str) -> Path:
-    """Return the directory of a service."""
-    return Path("/var/lib") / f"fleetfed-{name}"
+def local_service(name: str) -> LocalService:
+    """Return a service with the directories that it has under systemd."""
+    return LocalService(name, Path("/var/lib") / f"fleetfed-{name}", CONTROL / name)
 
 
 def require_root(*, booted: bool = True) -> None:
@@ -54,8 +58,8 @@ def install_mosquitto() -> None:
         _run("systemctl", "disable", "--now", "mosquitto")
 
 
-def start(service: LocalService, settings: Table) -> bool:
-    """Create the account and the unit. Restart the service if it has changed; return whether it has.
+def hand_over(service: LocalService) -> bool:
+    """Create the account, give it its directory, and let it read its settings. Return whether their link changed.
 
     Raises:
         CommandFailedError: A system command failed.
@@ -65,22 +69,58 @@ def start(service: LocalService, settings: Table) -> bool:
         pwd.getpwnam(name)
     except KeyError:
         _run("useradd", "--system", "--user-group", "--home-dir", str(directory), "--shell", "/usr/sbin/nologin", name)
-    if not directory.stat().st_uid:
-        _run("chown", "-R", "-h", f"{name}:", str(directory))
+    # A service cannot give its directory back to root, so it has never had access to one that root owns.
+    if not directory.lstat().st_uid:
+        _run("chown", "-R", "-h", "-P", f"{name}:", str(directory))
+    for each in (CONTROL, service.settings_file.parent):
+        each.chmod(0o755)
+    shutil.chown(service.settings_file, "root", name)
+    service.settings_file.chmod(0o640)
+    return bool(as_owner(directory, lambda: _link_settings(service)))
+
+
+def _link_settings(service: LocalService) -> bool:
+    """Link the settings into the service's directory, where their relative paths start; return whether that is new."""
+    link = service.config_file
+    if link.is_symlink() and link.readlink() == service.settings_file:
+        return False
+    if os.path.lexists(link):
+        ignored = link.replace(link.with_suffix(".ignored"))
+        message = f"warning: {link} had been replaced, and is now {ignored.name}. Edit {service.settings_file} instead."
+        console.print_lines(message, file=sys.stderr)
+    link.symlink_to(service.settings_file)
+    return True
+
+
+def start(service: LocalService, settings: Table, *, restart: bool = False) -> bool:
+    """Write the unit and start the service. Restart it if it has changed, or on request; return whether it has.
+
+    Raises:
+        CommandFailedError: A system command failed.
+    """
+    name, record = service.directory.name, service.record()
     if service.name == "device":
-        _link_releases(directory / settings["state"])
-    record = service.record()
+        _link_releases(service.directory / settings["state"])
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
-    digest = hashlib.sha256(f"{record} {to_toml(settings)}".encode()).hexdigest()[:16]
-    text = f"{render_unit(service, settings, tpm=bool(record and record.tpm))}# Identity and settings: {digest}\n"
+    state = json.dumps([repr(record), settings], sort_keys=True, default=str)
+    digest = hashlib.sha256(state.encode()).hexdigest()[:16]
+    text = render_unit(service, settings, tpm=bool(record and record.tpm))
+    text += f"# Identity and settings: {unit_word(digest)}\n"
     path = _UNITS / f"{name}.service"
-    if changed := not path.exists() or path.read_text() != text:
-        if path.exists():
-            _run("systemctl", "stop", name)
-        write_atomic(path, text.encode())
-    _run("systemctl", "enable", name)
+    changed = restart or not path.exists() or path.read_bytes() != text.encode()
+    if changed and path.exists():
+        _run("systemctl", "stop", name)
+    enable(name, text)
     _run("systemctl", "start", "--no-block", name)
     return changed
+
+
+def enable(name: str, text: str) -> None:
+    """Write a unit unless it is up to date, and enable it."""
+    path = _UNITS / f"{name}.service"
+    if not path.exists() or path.read_bytes() != text.encode():
+        write_atomic(path, text.encode())
+    _run("systemctl", "enable", name)
 
 
 def _link_releases(state: Path) -> None:
@@ -97,14 +137,16 @@ def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
     name, deadline = service.directory.name, time.monotonic() + seconds
     since = math.inf
     while True:
-        shown = _run("systemctl", "show", "--property=ActiveState,SubState,StatusText,MainPID", name)
-        unit = dict(line.split("=", 1) for line in shown.splitlines())
+        shown = _run("systemctl", "show", "--property=ActiveState,SubState,MainPID", name)
+        unit = dict(split_assignment(line) for line in shown.splitlines())
+        # The service chooses this text, so it must not be parsed together with systemd's own values.
+        said = _run("systemctl", "show", "--property=StatusText", "--value", name).strip()
         if unit["SubState"] in ("auto-restart", "failed"):
             log = _run("journalctl", f"_SYSTEMD_UNIT={name}.service", "--lines=1", "--output=cat").strip()
             return False, f"it exited: {log}. See `journalctl -u {name}`"
         problem = service.problem(int(unit["MainPID"]))
         # A service tells systemd that it is ready once it is connected.
-        is_connected = unit["ActiveState"] == "active" and unit["StatusText"] != "not connected"
+        is_connected = unit["ActiveState"] == "active" and said != "not connected"
         now = time.monotonic()
         since = min(since, now) if is_connected else math.inf
         if now >= min(deadline, since + (_SETTLE if problem else _STEADY)):
@@ -114,21 +156,17 @@ def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
         time.sleep(1)
 
 
-def join_at_first_boot(invitation: Invitation, settings: Table, arguments: Iterable[str]) -> None:
-    """Make every copy of this system join as a device when it boots. This also works in a chroot."""
-    saved, settings_file = _IMAGE / "device.invitation", _IMAGE / "first-boot.toml"
-    write_atomic(saved, invitation.to_text().encode(), mode=0o600)
-    write_atomic(settings_file, to_toml({"device": settings}).encode(), mode=0o600)
-    text = render_first_boot(saved, ["--settings", str(settings_file), *arguments])
-    write_atomic(_UNITS / "fleetfed-join.service", text.encode())
-    _run("systemctl", "enable", "fleetfed-join")
-
-
 def _run(*command: str) -> str:
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
     environment = os.environ | {"PATH": path, "DEBIAN_FRONTEND": "noninteractive"}
     done = subprocess.run(
-        command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
     )
     if done.returncode:
         raise CommandFailedError(f"`{' '.join(command)}` failed: {done.stderr.strip()}. Fix that, and join again")

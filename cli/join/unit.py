@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import stat
+import re
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli.join import mounts
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
@@ -76,7 +77,8 @@ _OWN: Final = {
     "device": ("MemoryMax=768M", "CPUWeight=50", "OOMScoreAdjust=500", "OOMPolicy=continue"),
 }
 _TPM: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "SupplementaryGroups=tss")
-_HIDDEN: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - what ProtectHome and PrivateTmp hide
+_SAFE: Final = re.compile(r"[\w./@+=,-]([\w./@+=, -]*[\w./@+=,-])?")
+"""What means only itself in a unit: no line break, quote, backslash, specifier, variable, colon or semicolon."""
 
 _FIRST_BOOT: Final = """\
 # Written by `fleetfed join --first-boot`.
@@ -84,12 +86,12 @@ _FIRST_BOOT: Final = """\
 Description=Join the FleetFed fleet
 Wants=network-online.target
 After=network-online.target
-ConditionPathExists={invitation}
+ConditionPathExists={settings}
 StartLimitIntervalSec=0
 
 [Service]
 ExecStart={command}
-ExecStopPost=/bin/sh -c 'test "$$EXIT_STATUS" != 0 || rm {invitation}'
+ExecStopPost=/bin/sh -c 'test "$$EXIT_STATUS" != 0 || rm {settings}'
 Restart=on-failure
 RestartSec=60
 
@@ -102,44 +104,37 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
     """Return the unit of a service with these settings. With ``tpm``, it may use the TPM.
 
     Raises:
-        ConfigError: The service's account could not read the software or the data.
+        ConfigError: A path is unsafe, or the service's account could not read the software or the data.
     """
-    own = [*_OWN[service.name], *(_TPM if tpm else ["PrivateDevices=yes"])]
-    own += [f"BindReadOnlyPaths={_quote(f'-{each}')}" for each in _hidden(service, settings)]
-    if (store := settings.get("storage", {}).get("blobs", "").removeprefix("file://")).startswith("/"):
-        own.append(f"ReadWritePaths={_quote(store)}")
-    return _UNIT.format(name=service.name, command=_command(service.command()), own="\n".join(own))
+    own = list(_OWN[service.name])
+    own += _TPM if tpm else ["PrivateDevices=yes"]
+    for path in mounts.readable_paths(service, settings):
+        own.append(f"BindReadOnlyPaths={unit_word(f'-{path}')}")
+    for path in mounts.writable_paths(service, settings):
+        own.append(f"ReadWritePaths={unit_word(path)}")
+    return _UNIT.format(name=unit_word(service.name), command=_command(service.command()), own="\n".join(own))
 
 
-def render_first_boot(invitation: Path, arguments: Iterable[str]) -> str:
-    """Return the unit that runs `fleetfed join` until it succeeds, and then deletes the invitation."""
-    command = _command([sys.executable, "-P", "-m", "fleetfed.cli", "join", str(invitation), *arguments])
-    return _FIRST_BOOT.format(invitation=invitation, command=command)
+def render_first_boot(invitation: Path, settings: Path, arguments: Iterable[str]) -> str:
+    """Return the unit that runs `fleetfed join` until it succeeds, and then deletes the settings that enable it."""
+    join = [sys.executable, "-P", "-m", "fleetfed.cli", "join", str(invitation), "--settings", str(settings)]
+    return _FIRST_BOOT.format(settings=unit_word(settings), command=_command([*join, *arguments]))
 
 
-def _hidden(service: LocalService, settings: Table) -> list[Path]:
-    """Return the directories with software and data that the sandbox would hide."""
-    needed = {Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]}
-    for task in (settings, *settings.get("tasks", {}).values()):
-        for source in filter(None, (task.get(table, {}).get("path") for table in ("data", "validation"))):
-            # A file that is mounted alone keeps its old content when it is replaced.
-            path = service.directory / source
-            needed.add(path if path.is_dir() else path.parent)
-    names = {name for each in needed for name in (each, each.resolve())}
-    hidden = sorted(each for each in names if any(map(each.is_relative_to, _HIDDEN)))
-    for each in hidden:
-        if str(each) in _HIDDEN or (each.exists() and not each.stat().st_mode & stat.S_IXOTH):
-            raise ConfigError(
-                f"the account fleetfed-{service.name} cannot use {each}. Put data in a readable directory of its own, "
-                "such as /srv/data, and software in /opt"
-            )
-    return hidden
+def unit_word(value: str | Path) -> str:
+    """Return a value as one word of a unit. Every value that is not a constant of this module passes through here.
+
+    Raises:
+        ConfigError: The value has a character that is not known to be safe. Nothing is ever escaped.
+    """
+    text = str(value)
+    if not _SAFE.fullmatch(text):
+        raise ConfigError(
+            f"a systemd unit cannot name {text.removeprefix('-')!r}. Use a path with only letters, digits, inner "
+            "spaces and ./@+=,-_"
+        )
+    return f'"{text}"' if " " in text else text
 
 
 def _command(words: Iterable[str]) -> str:
-    return " ".join(map(_quote, words)).replace("$", "$$")
-
-
-def _quote(word: str) -> str:
-    text = word.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("%", "%%")
-    return f'"{text}"' if " " in text or "'" in text else text
+    return " ".join(map(unit_word, words))

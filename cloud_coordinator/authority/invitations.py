@@ -104,7 +104,7 @@ def write_invitation(
             )
         )
     invitation = Invitation(fleet=keyring.fleet, ca=pin(ca), expires=now + LIFETIME, services=tuple(services))
-    write_atomic(path, invitation.to_text().encode(), b"\n", mode=0o600)
+    write_atomic(path, invitation.signed(keyring.signing_key).to_text().encode(), b"\n", mode=0o600)
     for directory in (keyring.identity_directory(member.id) for member in members):
         for key in (directory / KEY_FILE, directory / "tls" / "key.pem", *directory.glob(f"{TRUST_DIRECTORY}/*.key")):
             key.unlink()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from fleetfed.device.enrollment.commands import explain_rejection
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.device.enrollment.enroll import accept_answer, first_request, send
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.node.hub_client import fetch_ca
 from fleetfed.shared.system.files import DISK, write_atomic
@@ -26,11 +27,21 @@ class InvitedDevice:
         invitation: A device's invitation.
         hardware: The name of the board; empty to detect it.
         seal: Whether to seal the signing key to the TPM.
+        check: Gets the directory of the complete identity, and raises `ConfigError` if it must not be used.
     """
 
-    def __init__(self, identity: Path, invitation: Invitation, *, hardware: str = "", seal: bool = False) -> None:
+    def __init__(
+        self,
+        identity: Path,
+        invitation: Invitation,
+        *,
+        hardware: str = "",
+        seal: bool = False,
+        check: Callable[[Path], object] | None = None,
+    ) -> None:
         self._identity, self._staged = identity, identity.with_name(f"{identity.name}.new")
         self._invitation, self._seal = invitation, seal
+        self._check = check
         self._config = EnrollmentConfig(url=invitation.hub, hardware=hardware)
 
     def enroll(self, via: ProxyConfig | None = None) -> None:
@@ -64,6 +75,12 @@ class InvitedDevice:
         self._activate()
 
     def _activate(self) -> None:
+        try:
+            if self._check is not None:
+                self._check(self._staged)
+        except ConfigError:
+            shutil.rmtree(self._staged)
+            raise
         if self._identity.exists():
             (self._identity / FLEET_FILE).unlink(missing_ok=True)
             shutil.rmtree(self._identity)

@@ -1,7 +1,8 @@
 """Invitations, which `fleetfed invite` writes and `fleetfed join` reads.
 
-An invitation is one word: ``ff1.`` and the URL-safe Base64 of a msgpack map followed by its CRC-32. It is a secret,
-and it is not signed: whoever receives it trusts the person who sent it.
+An invitation is one word: ``ff1.`` and the URL-safe Base64 of a msgpack map followed by its CRC-32. It is a secret.
+The authority signs those of servers and operators. A machine learns that key from its first invitation, so it trusts
+the person who sent that one.
 """
 
 from __future__ import annotations
@@ -10,15 +11,18 @@ import base64
 import hashlib
 import re
 import zlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.trust import invitation_content as content
+from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Bytes16, Id, Millis
 
 PREFIX: Final = "ff1."
-_FILE_NAME: Final = re.compile(r"\w[^/\0]*(/\w[^/\0]*)*")
+_SIGNING_CONTEXT: Final = b"fleetfed/1 invitation\0"
+_BLANK: Final = bytes(64)
 
 
 def pin(*parts: bytes) -> bytes:
@@ -57,6 +61,8 @@ class Invitation:
         token: The token for that.
         root: The `pin` of the authority's key and the root of the trust metadata.
         services: What a machine other than a device runs, in the order of starting.
+        signer: With ``services``, the authority's public key.
+        signature: Its signature over the whole encoded invitation, with zeros in place of the signature.
     """
 
     fleet: Id
@@ -66,6 +72,13 @@ class Invitation:
     token: str = field(default="", metadata=codec.SPARSE, repr=False)
     root: bytes = field(default=b"", metadata=codec.SPARSE)
     services: tuple[ServiceFiles, ...] = field(default=(), metadata=codec.SPARSE)
+    signer: bytes = field(default=b"", metadata=codec.SPARSE)
+    signature: bytes = field(default=b"", metadata=codec.SPARSE)
+
+    def signed(self, key: SigningKey) -> Invitation:
+        """Return the invitation with the authority's signature."""
+        blank = replace(self, signer=key.public, signature=_BLANK)
+        return replace(blank, signature=key.sign(_SIGNING_CONTEXT + codec.encode(blank)))
 
     def to_text(self) -> str:
         """Return the invitation as a word that needs no quotes in a shell."""
@@ -77,7 +90,7 @@ def parse_invitation(text: str) -> Invitation:
     """Read an invitation. It may follow the words of a command, and may be wrapped over several lines.
 
     Raises:
-        ConfigError: The text is not an invitation, or is truncated or changed.
+        ConfigError: The text is not an invitation, is truncated or changed, or contains more than it may.
     """
     _, found, rest = text.partition(PREFIX)
     if not found:
@@ -93,7 +106,33 @@ def parse_invitation(text: str) -> Invitation:
         invitation = codec.decode(Invitation, body, limit=len(body))
     except RemoteProtocolError as error:
         raise ConfigError(f"cannot read the invitation ({error}). Install the operator's FleetFed version") from error
-    for name in (name for each in invitation.services for name in each.files):
-        if not _FILE_NAME.fullmatch(name):
-            raise ConfigError(f"the invitation contains the unsafe file name {name!r}. Ask the operator for a new one")
+    if invitation.services:
+        _check_signature(invitation, body)
+        _check_services(invitation)
     return invitation
+
+
+def _check_signature(invitation: Invitation, body: bytes) -> None:
+    # The received bytes are verified, so that the signature also covers fields that this version does not know.
+    signed = _SIGNING_CONTEXT + body.replace(invitation.signature, _BLANK, 1)
+    if len(invitation.signature) != len(_BLANK) or not signature_is_good(
+        invitation.signer, signed, invitation.signature
+    ):
+        raise content.rejected("has no valid signature, so it was changed after it was written")
+
+
+def _check_services(invitation: Invitation) -> None:
+    names = [each.service for each in invitation.services]
+    if len(set(names)) < len(names) or ("operator" in names and len(names) > 1):
+        raise content.rejected(f"has services that cannot share a machine: {', '.join(names)}")
+    for each in invitation.services:
+        content.check_files(each.service, each.files)
+        content.check_settings(each.service, each.settings)
+        for name in (invitation.fleet, each.id, each.site):
+            if not re.fullmatch(content.NAME, name):
+                raise content.rejected(f"contains the invalid name {name!r}")
+        if pin(each.files["identity/tls/ca.pem"]) != invitation.ca:
+            raise content.rejected(f"gives {each.id} another CA than the one that it names")
+        content.check_identity(
+            each.service, each.files, fleet=invitation.fleet, member=each.id, authority=invitation.signer
+        )

@@ -235,6 +235,15 @@ class TrustSet:
         )
 
 
+def roots_of(bundle: bytes) -> tuple[bytes, ...]:
+    """Return the versions of the root in a bundle, oldest first and not verified.
+
+    Raises:
+        RemoteProtocolError: it is not a bundle.
+    """
+    return _decode(bundle).roots
+
+
 def _decode(data: bytes) -> TrustBundle:
     return codec.decode(TrustBundle, data, limit=MAX_BUNDLE)
 

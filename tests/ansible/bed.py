@@ -24,6 +24,7 @@ ADDRESSES: Final = {host: f"10.213.7.{number}" for number, host in enumerate(HOS
 SECRET: Final = 'hunter2 "a" \\ $b'
 _SYSTEMS: Final = {"ubuntu": ("ubuntu:24.04", ""), "debian": ("debian:bookworm-slim", "python3-venv")}
 """The base and the packages of each image. One host that lacks the packages is enough to test their installation."""
+_DEBIAN: Final = ROOT / "tests" / "containers" / "standins" / "debian.sh"
 _CA: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 _PACKAGES: Final = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
 _FLAGS: Final = (
@@ -171,15 +172,10 @@ class Bed(ControlNode):
         _run("docker", "exec", f"{NAME}-{host}", "timeout", PATIENCE, "sh", "-c", f"until {command}; do sleep 1; done")
 
     def _images(self) -> None:
-        _run("sh", ROOT / "tests" / "containers" / "standins" / "debian.sh")
+        _run("sh", _DEBIAN)
         _run("sh", HERE / "ubuntu.sh")
-        context = self.directory / "image"
-        context.mkdir(exist_ok=True)
-        shutil.copy(HERE / "Dockerfile.host", context / "Dockerfile")
-        shutil.copy(_CA, context / _CA.name)
-        for system, (base, packages) in _SYSTEMS.items():
-            arguments = ("--build-arg", f"BASE={base}", "--build-arg", f"PACKAGES={packages}")
-            _run("docker", "build", "-q", *arguments, "-t", f"{NAME}/{system}", context)
+        for system in _SYSTEMS:
+            _build_image(system, self.directory / "image")
 
     def _data(self) -> None:
         from fleetfed.sdk.data import datasets
@@ -227,6 +223,51 @@ class Bed(ControlNode):
             "monitoring": {"hosts": {CLOUD: {}}},
         }
         (self.directory / "hosts.json").write_text(json.dumps(groups, indent=1))
+
+
+class LoneHost:
+    """One Debian host with systemd, and FleetFed in ``/opt/venv``. It needs no Ansible."""
+
+    name: Final = f"{NAME}-lone"
+
+    def up(self, directory: Path) -> None:
+        """Start the host, and install this source tree."""
+        self.down()
+        _run("sh", _DEBIAN)
+        _build_image("debian", directory / "image")
+        _run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian")
+        # Booting empties /tmp, which pip uses.
+        self.wait("systemctl is-active ssh")
+        constraints = "deploy/requirements/constraints.txt"
+        files = " ".join((*_PACKAGES, "pyproject.toml", "hatch_build.py", "README.md", constraints))
+        self.shell("mkdir /opt/source")
+        pack = f"tar c -C {ROOT} --exclude __pycache__ {files}"
+        _run("sh", "-c", f"{pack} | docker exec -i {self.name} tar x -C /opt/source")
+        self.shell(
+            f"python3 -m venv /opt/venv; cd /opt/source; /opt/venv/bin/pip install -q -c {constraints} "
+            "'.[coordinator,gateway,device]'; ln -s /opt/venv/bin/fleetfed /usr/local/bin"
+        )
+
+    def down(self) -> None:
+        """Remove the container."""
+        _run("docker", "rm", "-f", "-v", self.name, check=False)
+
+    def shell(self, command: str, *, stdin: str = "", user: str = "root") -> str:
+        """Run a shell command; return its output."""
+        return _run("docker", "exec", "-i", "-u", user, self.name, "sh", "-ec", command, stdin=stdin).stdout.strip()
+
+    def wait(self, command: str) -> None:
+        """Repeat a shell command until it succeeds."""
+        self.shell(f"timeout {PATIENCE} sh", stdin=f"until {command}; do sleep 1; done")
+
+
+def _build_image(system: str, context: Path) -> None:
+    base, packages = _SYSTEMS[system]
+    context.mkdir(exist_ok=True)
+    shutil.copy(HERE / "Dockerfile.host", context / "Dockerfile")
+    shutil.copy(_CA, context / _CA.name)
+    arguments = ("--build-arg", f"BASE={base}", "--build-arg", f"PACKAGES={packages}")
+    _run("docker", "build", "-q", *arguments, "-t", f"{NAME}/{system}", context)
 
 
 def _run(*command: Any, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[str]:

@@ -128,16 +128,20 @@ def test_secrets_reach_only_their_service(bed: Bed) -> None:
     assert bed.shell(HUB, f"stat -c '%U %a' {file}; cat {file}") == f"fleetfed-gateway 400\n{SECRET}"
 
 
-def test_application_is_notified_of_a_release_and_can_read_only_release_files(bed: Bed) -> None:
+def test_application_is_notified_of_a_release_and_can_read_no_keys_or_data(bed: Bed) -> None:
     bed.shell(FIRST, "cat > /etc/systemd/system/vision.service; systemctl start vision", stdin=APPLICATION)
     assert_trains(bed, 3)
     latest = bed.fleetfed("model", "list")["versions"][0]["version"]
     bed.fleetfed("release", "promote", str(latest))
     bed.wait(FIRST, f"grep -E '\"version\": ?{latest}\\b' /var/lib/vision/model.json")
     readable = "while read -r file; do test -r $file && echo $file; done; true"
-    found = bed.shell(FIRST, f"find {DEVICE} /etc/fleetfed -type f | runuser -u vision -- sh -c '{readable}'").split()
+    found = bed.shell(
+        FIRST, f"find {DEVICE} /var/lib/fleetfed-inputs /etc/fleetfed -type f | runuser -u vision -- sh -c '{readable}'"
+    ).split()
     assert found
-    assert [file for file in found if not file.startswith(f"{DEVICE}/state/release/versions/")] == []
+    others = [file for file in found if not file.startswith(f"{DEVICE}/state/release/versions/")]
+    # The device reads its settings through its group. They name its passwords' files, which stay private.
+    assert others == ["/etc/fleetfed/device/device.toml"]
 
 
 def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) -> None:

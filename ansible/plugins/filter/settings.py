@@ -53,9 +53,12 @@ def to_assignments(table: Mapping[str, Any], prefix: str = "") -> list[str]:
     return found
 
 
-def task_settings(files: Mapping[str, str], table: str, key: str) -> dict[str, Any]:
+def task_settings(files: Mapping[str, str], service: str, table: str, key: str) -> dict[str, Any]:
     """Return the settings that point each named task at its copy of a file."""
-    tasks = {name: {table: {key: f"inputs/{name}/{path.rpartition('/')[2]}"}} for name, path in files.items()}
+    tasks = {}
+    for name, path in files.items():
+        copy = f"/var/lib/fleetfed-inputs/{service}/{name}/{path.rpartition('/')[2]}"
+        tasks[name] = {table: {key: copy}}
     return {"tasks": tasks} if tasks else {}
 
 

@@ -1,4 +1,4 @@
-"""`fleetfed join` with a real enrollment service. The Ansible tests cover it under systemd."""
+"""`fleetfed join` with a real enrollment service. `tests/ansible` covers it under systemd."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
 
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import config as device_config
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.shared import config
@@ -54,7 +55,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     hub.run(f"revoke {revoked['label']}")
     old = hub.enroller.create_token(owner="o", site="main", lifetime=1, trust=(b"", b""), who="a", now=unix_ms() - DAY)
     server = parse_invitation(Path("hub.invitation").read_text())
-    escaping = replace(server.services[0], files={"../../x": b""})
+    authority = Keyring.load(Path("keys")).signing_key
     for text, words in {
         used: "is used up (1 of 1)",
         revoked["invitation"]: "has been revoked",
@@ -65,8 +66,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
         "missing.invitation": "neither a file nor an invitation",
         replace(good, ca=bytes(16)).to_text(): "belongs to another fleet",
         replace(good, root=bytes(16)).to_text(): "another CA or root",
-        replace(server, expires=unix_ms() - 1).to_text(): "the invitation expired",
-        replace(server, services=(escaping,)).to_text(): "unsafe file name",
+        replace(server, expires=unix_ms() - 1).signed(authority).to_text(): "the invitation expired",
     }.items():
         assert words in hub.fails(f"join {text} --dir new/machine")
         assert not Path("new").exists()

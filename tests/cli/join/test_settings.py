@@ -1,25 +1,40 @@
-"""The TOML writer for machines without `tomli_w`."""
+"""How `fleetfed join` changes a settings file."""
 
-import tomllib
+from pathlib import Path
 
-from hypothesis import given
-from hypothesis import strategies as st
+import pytest
+from fleetfed_testing.joined_hub import JoinedHub
 
-from fleetfed.cli.join.settings import Table, merged, to_toml
+from fleetfed.cli.app import run
+from fleetfed.shared import config
 
-VALUES = st.recursive(
-    st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
-    max_leaves=8,
-)
+FILE = Path("cloud/coordinator/coordinator.toml")
+JOIN = "join coordinator.invitation --dir cloud"
 
 
-@given(st.dictionaries(st.text(), VALUES, max_size=4))
-def test_any_table_is_read_back_unchanged(table: Table) -> None:
-    assert tomllib.loads(to_toml(table)) == table
+def test_switching_the_mode_keeps_what_both_modes_have_and_names_what_it_removes(
+    hub: JoinedHub, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hub.run(
+        f"{JOIN} --set coordinator.rounds.aggregation.robust=median --set coordinator.rounds.aggregation.weight_cap=9"
+    )
+    assert run(f"{JOIN} --set coordinator.rounds.aggregation.mode=plain".split()) == 0
+    assert "removing coordinator.rounds.aggregation.minimum_cohort" in capsys.readouterr().err
+    assert config.read(FILE)["rounds"]["aggregation"] == {"mode": "plain", "robust": "median", "weight_cap": 9}
 
 
-def test_switching_to_plain_rounds_drops_the_invitations_cohort() -> None:
-    invited, plain = {"aggregation": {"minimum_cohort": 3}}, {"aggregation": {"mode": "plain"}}
-    assert merged(invited, plain) == plain
-    assert merged(invited, {"aggregation": {"mode": "secure"}})["aggregation"]["minimum_cohort"] == 3
+def test_set_keeps_comments(hub: JoinedHub) -> None:
+    hub.run(JOIN)
+    FILE.write_text(FILE.read_text().replace("[broker]", "# Behind the firewall.\n[broker]  # ask Ann"))
+    hub.run(f"{JOIN} --set coordinator.broker.keepalive=20")
+    assert "# Behind the firewall.\n[broker]  # ask Ann" in FILE.read_text()
+    assert config.read(FILE)["broker"]["keepalive"] == 20
+
+
+def test_set_keeps_the_other_labels_and_tasks(hub: JoinedHub) -> None:
+    hub.run(f"join {hub.invite()} --dir d --set device.labels.ward=3 --set device.tasks.a.data.path=a.npz")
+    hub.run("join --dir d --set device.labels.floor=x --set device.tasks.b.data.path=b.npz")
+    hub.run("join --dir d --set device.tasks.a.data.scale=0.5")
+    table = config.read(Path("d/device/device.toml"))
+    assert table["labels"] == {"ward": "3", "floor": "x"}
+    assert table["tasks"] == {"a": {"data": {"path": "a.npz", "scale": 0.5}}, "b": {"data": {"path": "b.npz"}}}

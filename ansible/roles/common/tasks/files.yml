@@ -31,10 +31,20 @@
   no_log: true
   diff: false
 
+# Root must not write below a directory that a service owns, because the service could put a symlink there.
+- name: Create the directories for data and models
+  ansible.builtin.file:
+    path: /var/lib/fleetfed-inputs/{{ common_service }}/{{ item[0] }}
+    state: directory
+    owner: root
+    group: root
+    mode: "0755"
+  loop: "{{ common_inputs | default([]) | selectattr(1) }}"
+
 - name: Copy data and models
   ansible.builtin.copy:
     src: "{{ item[1] }}"
-    dest: /var/lib/fleetfed-{{ common_service }}/inputs/{{ item[0] }}/
+    dest: /var/lib/fleetfed-inputs/{{ common_service }}/{{ item[0] }}/
     owner: fleetfed-{{ common_service }}
     group: fleetfed-{{ common_service }}
     mode: "0600"

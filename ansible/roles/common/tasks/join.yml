@@ -13,7 +13,7 @@
 #   common_peers      the hosts that share the identity
 - name: Read how the host joined
   ansible.builtin.slurp:
-    path: /var/lib/fleetfed-{{ common_service }}/joined.json
+    path: /etc/fleetfed/{{ common_service }}/joined.json
   register: common_recorded
   failed_when: false
 

@@ -12,6 +12,7 @@
     common_inputs: "{{ [['', coordinator_validation]] + coordinator_task_models.items() | list + coordinator_task_models | zip(coordinator_cards) }}"
     common_settings:
       coordinator: >-
-        {{ coordinator_base | combine(coordinator_task_models | fleetfed.fleet.task_settings('model', 'file'), coordinator_settings, recursive=true) }}
+        {{ coordinator_base | combine(coordinator_task_models | fleetfed.fleet.task_settings('coordinator', 'model', 'file'),
+           coordinator_settings, recursive=true) }}
     common_unit: "{{ coordinator_unit + (['EnvironmentFile=/etc/fleetfed/coordinator.env'] if coordinator_environment else []) }}"
     common_variables: "{{ coordinator_environment }}"

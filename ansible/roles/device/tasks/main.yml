@@ -11,7 +11,7 @@
     common_options: "{{ ['--replace'] + device_join_arguments if common_is_new else [] }}"
     common_inputs: "{{ [['', device_data]] + device_task_data.items() | list }}"
     common_settings:
-      device: "{{ device_base | combine(device_task_data | fleetfed.fleet.task_settings('data', 'path'), device_settings, recursive=true) }}"
+      device: "{{ device_base | combine(device_task_data | fleetfed.fleet.task_settings('device', 'data', 'path'), device_settings, recursive=true) }}"
     common_unit: "{{ device_unit }}"
 
 - name: Let applications use the model

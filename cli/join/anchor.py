@@ -1,0 +1,99 @@
+"""Whom a machine trusts once it has joined, and when that trust passes to a successor."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.invitation import Invitation
+from fleetfed.shared.trust.invitation_content import rejected
+from fleetfed.shared.trust.metadata import TrustSet, roots_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Offer:
+    """What a new identity would trust: an authority's key, a root, and a bundle of trust metadata."""
+
+    authority: bytes
+    root: bytes
+    bundle: bytes
+
+    @classmethod
+    def of(cls, invitation: Invitation) -> Offer:
+        """Return the offer in the invitation of a server or an operator.
+
+        Raises:
+            ConfigError: Its members have no root, or different ones.
+        """
+        members = [each.files for each in invitation.services if each.service != "broker"]
+        roots = {files["identity/trust/root.json"] for files in members}
+        if len(roots) != 1:
+            raise rejected(f"has {len(roots)} roots of trust metadata instead of one")
+        return cls(authority=invitation.signer, root=roots.pop(), bundle=members[0]["identity/trust/bundle.bin"])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Anchor:
+    """The keys that a service has recorded.
+
+    Attributes:
+        authority: The authority's public key, in hex.
+        roots: The known versions of the root metadata, oldest first.
+        former: The authorities that have had a successor. Old metadata still lists them, so they must be remembered.
+    """
+
+    authority: str
+    roots: tuple[str, ...]
+    former: tuple[str, ...] = ()
+
+    @classmethod
+    def first(cls, offer: Offer) -> Anchor:
+        """Return the anchor of a machine that joins for the first time, and so must believe its signed invitation."""
+        roots = [offer.root]
+        with suppress(RemoteProtocolError):
+            chain = roots_of(offer.bundle)
+            if offer.root in chain:
+                roots = list(chain[: chain.index(offer.root) + 1])
+        return cls(authority=offer.authority.hex(), roots=tuple(each.decode(errors="replace") for each in roots))
+
+    @classmethod
+    def pinned(cls, offer: Offer) -> Anchor:
+        """Return the first anchor of a device. Its bundle is from the hub, which could invent earlier roots."""
+        return cls(authority=offer.authority.hex(), roots=(offer.root.decode(errors="replace"),))
+
+    def after(self, offer: Offer) -> Anchor:
+        """Return the anchor after accepting an offer.
+
+        The offer's root must be a known one, or follow from the latest. Its authority must be the recorded one, or
+        have every role in trust metadata that verifies under that root.
+
+        Raises:
+            ConfigError: The offer is from somebody else.
+        """
+        roots, successors = list(self.roots), []
+        # An older invitation has metadata that the latest root no longer verifies. It then proves nothing new.
+        with suppress(RemoteProtocolError):
+            trusted = TrustSet(roots[-1].encode())
+            trusted.load(offer.bundle)
+            chain = [each.decode(errors="replace") for each in roots_of(offer.bundle)]
+            # Only the versions after the pinned one have been verified.
+            roots += chain[json.loads(roots[-1])["signed"]["version"] :]
+            if trusted.trust is not None:
+                successors = [each.public_key.hex() for each in trusted.trust.authorities if each.roles == set(Role)]
+        authority, former = offer.authority.hex(), self.former
+        if authority != self.authority:
+            if authority in former or authority not in successors:
+                raise rejected(
+                    f"is from the authority {authority[:8]}, but this machine trusts {self.authority[:8]}, and the "
+                    "fleet's owners have not named that key as its successor"
+                )
+            former = (*former, self.authority)
+        if offer.root.decode(errors="replace") not in roots:
+            raise ConfigError(
+                "the invitation's root of trust metadata does not follow from the one that this machine has pinned. "
+                "Ask the operator for a new invitation. If the fleet was created anew, leave the old one first"
+            )
+        return Anchor(authority=authority, roots=tuple(roots), former=former)

@@ -1,0 +1,147 @@
+"""Give a device its identity. This runs as the owner of the device's directory."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cli.join.anchor import Anchor, Offer
+from fleetfed.cli.join.services import JoinRecord, LocalService
+from fleetfed.device.config import DeviceConfig
+from fleetfed.device.enrollment.hardware import hardware_name
+from fleetfed.device.enrollment.invited import InvitedDevice
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.keystore.tpm import TOKEN_MARK
+from fleetfed.shared.node.hub_client import NotReachedError
+from fleetfed.shared.system import console
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust.identity import FLEET_FILE, Identity
+from fleetfed.shared.trust.invitation import Invitation, pin
+
+_RETRY: Final = 5.0
+
+
+class DeviceJoin:
+    """One use of a device's invitation.
+
+    Args:
+        service: The device.
+        settings: Its checked settings.
+        invitation: The invitation.
+        options: The command line.
+        anchors: What the services of this machine trust, the device's own first.
+    """
+
+    def __init__(
+        self,
+        service: LocalService,
+        settings: DeviceConfig,
+        invitation: Invitation,
+        options: argparse.Namespace,
+        anchors: Sequence[Anchor],
+    ) -> None:
+        self._service, self._settings, self._invitation = service, settings, invitation
+        self._options, self._anchors = options, anchors
+        self._board = options.hardware or hardware_name(service.directory)
+        self._token = pin(invitation.token.encode()).hex()
+
+    def run(self, record: JoinRecord | None, invited: str) -> JoinRecord | None:
+        """Enroll unless the device has an identity. Return its record; None while a request waits for its response.
+
+        Raises:
+            ConfigError: The hub rejects the invitation, or the identity is from another authority.
+            NotReachedError: The hub did not answer in time.
+        """
+        is_repeated = record is not None and (record.token, record.hardware) == (self._token, self._board)
+        has_identity = (self._settings.identity / FLEET_FILE).exists()
+        if not has_identity or (self._options.replace and not is_repeated):
+            if not self._enroll():
+                return None
+            return self._record(invited)
+        if record is None:
+            self._check_leftover()
+            return self._record(invited)
+        if record.hardware != self._board:
+            console.print_lines(
+                f"warning: {record.id} enrolled on other hardware. If this disk is a copy, join again with --replace.",
+                file=sys.stderr,
+            )
+        return record
+
+    def _enroll(self) -> bool:
+        """Return whether the identity is complete."""
+        options = self._options
+        device = InvitedDevice(
+            self._settings.identity, self._invitation, hardware=options.hardware, seal=options.tpm, check=self._anchor
+        )
+        if options.request:
+            write_atomic(options.request, device.request(), mode=0o600)
+            return False
+        with _removed_if_empty(self._service.directory):
+            if options.response:
+                device.accept(options.response.read_bytes())
+            else:
+                _retry(lambda: device.enroll(self._settings.broker), options.timeout)
+        return True
+
+    def _check_leftover(self) -> None:
+        """Check an identity that has no record, because that was lost or an earlier attempt was interrupted."""
+        identity = Identity.load(self._settings.identity)
+        if pin(identity.authority_key, identity.root) != self._invitation.root:
+            raise ConfigError(
+                f"{self._settings.identity} has another authority or root than the invitation. To get a new identity, "
+                "add --replace"
+            )
+
+    def _anchor(self, directory: Path) -> Anchor:
+        """Return the anchor for an identity; raise `ConfigError` if this machine trusts another authority."""
+        identity = Identity.load(directory)
+        offer = Offer(authority=identity.authority_key, root=identity.root, bundle=identity.bundle)
+        accepted = [each.after(offer) for each in self._anchors]
+        return accepted[0] if accepted else Anchor.pinned(offer)
+
+    def _record(self, invited: str) -> JoinRecord:
+        directory = self._settings.identity
+        record = JoinRecord(
+            fleet=self._invitation.fleet,
+            ca=self._invitation.ca.hex(),
+            anchor=self._anchor(directory),
+            id=Identity.load(directory).certificate.id,
+            settings=invited,
+        )
+        is_sealed = self._options.tpm or TOKEN_MARK in self._invitation.token
+        return replace(record, hardware=self._board, token=self._token, tpm=is_sealed)
+
+
+def _retry(attempt: Callable[[], None], seconds: float) -> None:
+    """Repeat a request while the hub is starting, or limits the rate of many boards behind one address."""
+    deadline, reported = time.monotonic() + seconds, ""
+    while True:
+        try:
+            return attempt()
+        except NotReachedError as error:
+            if time.monotonic() + _RETRY > deadline:
+                raise
+            if str(error) != reported:
+                reported = str(error)
+                console.print_lines(f"{error}. Retrying for up to {seconds:.0f} s.", file=sys.stderr)
+        time.sleep(_RETRY)
+
+
+@contextmanager
+def _removed_if_empty(directory: Path) -> Iterator[None]:
+    """Create a private directory. If it stays empty, remove it with the parents that were created for it."""
+    created = [each for each in (directory, *directory.parents) if not each.exists()]
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            for each in created:
+                each.rmdir()

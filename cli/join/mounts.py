@@ -1,0 +1,104 @@
+"""Find the paths that a service's sandbox must let through. Only root's settings and root's symlinks decide them."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import stat
+import sys
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cli.join.services import LocalService
+from fleetfed.cli.join.settings import Table
+from fleetfed.shared.errors import ConfigError
+
+_HIDDEN: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - what ProtectHome and PrivateTmp hide
+_STORES: Final = ("/srv", "/mnt", "/media")
+_MAX_LINKS: Final = 40
+
+
+def readable_paths(service: LocalService, settings: Table) -> list[Path]:
+    """Return the directories with software and data that the sandbox would hide.
+
+    Raises:
+        ConfigError: The service's account could not read one of them.
+    """
+    needed = {Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]}
+    for path in _data_paths(service, settings):
+        target = _resolve(service, path)
+        # A file that is mounted alone keeps its old content when it is replaced.
+        needed.add(path if target is not None and os.path.isdir(target) else path.parent)
+
+    hidden = set()
+    for directory in needed:
+        target = _resolve(service, directory)
+        if target is not None:
+            hidden |= {each for each in (directory, target) if any(map(each.is_relative_to, _HIDDEN))}
+    for each in hidden:
+        is_private = os.path.exists(each) and not each.stat().st_mode & stat.S_IXOTH
+        if str(each) in _HIDDEN or is_private:
+            raise ConfigError(
+                f"the account fleetfed-{service.name} cannot use {each}. Put data in a readable directory of its own, "
+                "such as /srv/data, and software in /opt"
+            )
+    return sorted(hidden)
+
+
+def writable_paths(service: LocalService, settings: Table) -> list[Path]:
+    """Return the directories other than its own that the service writes to.
+
+    Raises:
+        ConfigError: One of them is not in a place for data.
+    """
+    store = settings.get("storage", {}).get("blobs", "").removeprefix("file://")
+    if not store.startswith("/"):
+        return []
+    path = _normalized(Path(store))
+    if path.is_relative_to(service.directory):
+        return []
+    target = _resolve(service, path)
+    if target is None or not any(Path(each) in target.parents for each in _STORES):
+        raise ConfigError(
+            f"storage.blobs is {store!r}, but a service may write only to a directory below {', '.join(_STORES)}, "
+            "whose parents it does not own. Move or mount the store there"
+        )
+    return [target]
+
+
+def _data_paths(service: LocalService, settings: Table) -> list[Path]:
+    paths = []
+    for task in (settings, *settings.get("tasks", {}).values()):
+        for table in ("data", "validation"):
+            source = task.get(table, {}).get("path")
+            if source:
+                paths.append(_normalized(service.directory / source))
+    return paths
+
+
+def _normalized(path: Path) -> Path:
+    return Path("/", os.path.normpath(path).lstrip("/"))
+
+
+def _resolve(service: LocalService, path: Path, links: int = 0) -> Path | None:
+    """Return a path without symlinks; None if the service could make it lead elsewhere."""
+    current = Path("/")
+    for part in path.parts[1:]:
+        if current == service.directory or _is_owned(service, current):
+            return None
+        current = _normalized(current / part)
+        if os.path.islink(current):
+            if _is_owned(service, current) or links == _MAX_LINKS:
+                return None
+            target = _resolve(service, current.parent / current.readlink(), links + 1)
+            if target is None:
+                return None
+            current = target
+    return current
+
+
+def _is_owned(service: LocalService, path: Path) -> bool:
+    try:
+        return path.lstat().st_uid == pwd.getpwnam(f"fleetfed-{service.name}").pw_uid
+    except (KeyError, OSError, ValueError):
+        return False

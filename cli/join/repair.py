@@ -1,0 +1,94 @@
+"""Find the missing and corrupt files of a service, and restore them from its invitation.
+
+A file that differs from the invitation's but is valid may be newer, so it stays.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import tomllib
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust import certificates
+from fleetfed.shared.trust.keys import SigningKey, is_key_file
+from fleetfed.shared.trust.metadata import roots_of
+
+_PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----([^-]+)-----END [A-Z0-9 ]+-----")
+
+
+def damaged_files(directory: Path, names: Iterable[str]) -> list[str]:
+    """Return the names of those files that are missing or corrupt."""
+    return [name for name in names if not _is_intact(directory / name)]
+
+
+def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
+    """Write those of an invitation's files that are missing or corrupt; return their names.
+
+    Raises:
+        ConfigError: That could undo a revocation.
+    """
+    different = [name for name, data in files.items() if not _holds(directory / name, data)]
+    damaged = damaged_files(directory, different)
+    for name in set(different).difference(damaged):
+        if _was_altered(directory / name, files[name]):
+            damaged.append(name)
+    lost = [name for name in damaged if name.startswith("authority/")]
+    newer = [name for name in different if name.startswith("authority/") and name not in damaged]
+    if lost and newer:
+        raise ConfigError(
+            f"{directory / lost[0]} is missing or corrupt, and the invitation's copy may lack later revocations. "
+            "Restore it from a backup, or join with a new invitation from `fleetfed invite hub`"
+        )
+    for name in damaged:
+        write_atomic(directory / name, files[name], mode=0o600)
+    return sorted(damaged)
+
+
+def _holds(path: Path, data: bytes) -> bool:
+    return path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data
+
+
+def _was_altered(path: Path, original: bytes) -> bool:
+    """Return whether a file that looks valid cannot be a newer version of ``original``."""
+    if path.suffix == ".key":
+        # A key can get a passphrase, but it is replaced only together with the identity.
+        return SigningKey.from_seed(original).public.hex().encode() not in path.read_bytes()
+    return original.startswith(path.read_bytes())
+
+
+def _is_intact(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    try:
+        return _is_valid(path, path.read_bytes())
+    except (FleetFedError, OSError, ValueError, KeyError, TypeError):
+        return False
+
+
+def _is_valid(path: Path, data: bytes) -> bool:
+    """Return whether a file has its format, or raise its parser's error."""
+    if path.name == "fleet.toml":
+        table = tomllib.loads(data.decode("utf-8-sig"))
+        return "id" in table and bool(bytes.fromhex(table["authority"]))
+    if path.name == "certificate.bin":
+        table = tomllib.loads(path.with_name("fleet.toml").read_text("utf-8-sig"))
+        certificates.verify(data, bytes.fromhex(table.get("issuer") or table["authority"]))
+    elif path.name == "bundle.bin":
+        roots_of(data)
+    elif path.suffix == ".key":
+        return is_key_file(data)
+    elif path.suffix == ".json":
+        json.loads(data)
+    elif path.suffix == ".toml":
+        # The inventory of a broker that serves no site is empty.
+        return bool(tomllib.loads(data.decode("utf-8-sig"))) or path.name.startswith("inventory-")
+    elif path.suffix in (".pem", ".crt"):
+        blocks = [base64.b64decode(b"".join(each.split()), validate=True) for each in _PEM.findall(data)]
+        return 0 < len(blocks) == data.count(b"-----BEGIN")
+    return bool(data)

@@ -1,0 +1,155 @@
+"""Covers `sudo fleetfed join` under real systemd, against hostile settings and a hostile service account.
+
+Each test continues where the last ended.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shlex
+from collections.abc import Iterator
+
+import pytest
+from fleetfed_testing.containers import require_engine
+
+from tests.ansible.bed import LoneHost
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("ansible")]
+
+DEVICE = "/var/lib/fleetfed-device"
+SETTINGS = "/etc/fleetfed/device/device.toml"
+UNIT = "/etc/systemd/system/fleetfed-device.service"
+ACCOUNT = "fleetfed-device"
+PIECES = [
+    *"\r\n\0\t\x0b\x0c\x1b\x85\u2028\\\"'%$:;#=@+-, é",
+    *("%h", "${HOME}", "\\x0a", "\\\n", "/../../etc", " /etc", ":/usr/bin", ":rbind", "[Service]", "data"),
+    "\rExecStartPre=+touch /etc/owned\r#",
+]
+RENDER = """
+import json, pathlib, sys
+from fleetfed.cli.join.systemd import local_service
+from fleetfed.cli.join.unit import render_unit
+from fleetfed.shared.errors import ConfigError
+accepted = {}
+for number, text in enumerate(json.load(sys.stdin)):
+    settings = {"storage": {"blobs": f"/srv/b{text}"}}
+    if number % 2:
+        settings = {"validation": {"path": f"/home/v{text}/x.npz"}}
+    try:
+        unit = render_unit(local_service("coordinator"), settings)
+    except ConfigError:
+        continue
+    pathlib.Path(f"/run/systemd/system/probe-{number}.service").write_text(unit)
+    accepted[f"probe-{number}.service"] = settings
+print(json.dumps(accepted))
+"""
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoneHost]:
+    if os.geteuid() != 0:
+        pytest.skip("needs root for systemd in containers")
+    require_engine()
+    made = LoneHost()
+    try:
+        made.up(tmp_path_factory.mktemp("host"))
+        made.shell("cd /root; fleetfed init acme --hub localhost --model digits --out .; fleetfed join hub.invitation")
+        made.shell("fleetfed join /root/coordinator.invitation --one-host")
+        yield made
+    finally:
+        made.down()
+
+
+def test_first_boot_erases_the_invitation_before_the_device_connects_and_still_finishes(host: LoneHost) -> None:
+    line = json.loads(host.shell("fleetfed invite device --count 2 --json"))["invitation"]
+    host.shell(f"fleetfed join {line} --first-boot; ln /etc/fleetfed/device.invitation /etc/same-blocks")
+    host.shell("systemctl stop fleetfed-broker; systemctl start fleetfed-join")
+    host.wait("test ! -e /etc/fleetfed/device.invitation")
+    assert host.shell("tr -d '\\0' < /etc/same-blocks") == ""
+    host.shell("systemctl stop fleetfed-join; test -e /etc/fleetfed/first-boot.toml")
+    host.shell("systemctl start fleetfed-broker fleetfed-join")
+    host.wait("test ! -e /etc/fleetfed/first-boot.toml")
+    host.shell("systemctl is-active fleetfed-device")
+    host.shell(f"! grep -rqF -e {line} /etc /var/lib/fleetfed-device")
+
+
+def test_systemd_accepts_every_unit_and_rates_it_as_sandboxed(host: LoneHost) -> None:
+    for name in ("enroller", "broker", "gateway", "coordinator", "device"):
+        assert host.shell(f"systemd-analyze verify fleetfed-{name}.service 2>&1") == ""
+        host.shell(f"systemd-analyze security --threshold=15 fleetfed-{name}")
+    assert host.shell("systemd-analyze verify fleetfed-join.service 2>&1") == ""
+
+
+def test_a_generated_hostile_path_is_rejected_or_means_only_itself_to_systemd(host: LoneHost) -> None:
+    generator = random.Random(0)
+    texts = [piece + "x" for piece in PIECES for _ in range(2)]
+    texts += ["".join(generator.choices(PIECES, k=generator.randint(1, 4))) for _ in range(300)]
+    accepted = json.loads(host.shell(f"/opt/venv/bin/python -c {shlex.quote(RENDER)}", stdin=json.dumps(texts)))
+    assert 20 < len(accepted) < len(texts) / 2
+    assert host.shell(f"systemd-analyze verify {' '.join(accepted)} 2>&1") == ""
+    for unit, settings in accepted.items():
+        shown = host.shell(f"systemctl show {unit} -p ExecStartPre -p User -p BindReadOnlyPaths -p ReadWritePaths")
+        found = {name: value for name, _, value in (line.partition("=") for line in shown.split("\n")) if value}
+        assert found.pop("User") == "fleetfed-coordinator"
+        if "storage" in settings:
+            assert list(found) == ["ReadWritePaths"]
+            assert shlex.split(found["ReadWritePaths"]) == [os.path.normpath(settings["storage"]["blobs"])]
+        else:
+            path = os.path.dirname(os.path.normpath(settings["validation"]["path"]))
+            assert found == ({"BindReadOnlyPaths": f"-{path}:{path}:rbind"} if path.startswith("/home/") else {})
+
+
+def test_the_service_cannot_change_its_settings_or_its_record(host: LoneHost) -> None:
+    host.shell(f"cat {DEVICE}/device.toml", user=ACCOUNT)
+    assert host.shell("find /etc/fleetfed -writable 2>/dev/null || true", user=ACCOUNT) == ""
+
+
+def test_settings_a_record_and_symlinks_that_the_service_plants_do_not_reach_its_unit(host: LoneHost) -> None:
+    host.shell(f"install -d /home/alice; fleetfed join --only device --set device.data.path={DEVICE}/data/x.npz")
+    before = host.shell(f"cat {UNIT} {SETTINGS}")
+    planted = 'identity = "identity"\nstate = "/etc/owned"\n[data]\npath = "/home/alice/x.npz"\n'
+    host.shell(f"cd {DEVICE}; rm device.toml; cat > device.toml; ln -s /home/alice data", stdin=planted, user=ACCOUNT)
+    host.shell(f"""echo '{{"tpm": true}}' > {DEVICE}/joined.json""", user=ACCOUNT)
+    assert f"Edit {SETTINGS} instead" in host.shell("fleetfed join --only device 2>&1")
+    assert host.shell(f"cat {UNIT} {SETTINGS}") == before
+    assert host.shell(f"readlink {DEVICE}/device.toml; test ! -e /etc/owned") == SETTINGS
+
+
+def test_a_repair_does_not_follow_the_services_symlink_but_works_without_it(host: LoneHost) -> None:
+    tls, join = "/var/lib/fleetfed-gateway/identity/tls", "fleetfed join /root/hub.invitation --only gateway"
+    host.shell("mkdir /etc/target")
+    host.shell(f"rm -r {tls}; ln -s /etc/target {tls}", user="fleetfed-gateway")
+    assert "Permission denied" in host.shell(f"! {join} 2>&1")
+    assert host.shell(f"ls -A /etc/target; rm {tls}") == ""
+    assert host.shell(join).endswith(": connected")
+    assert host.shell(f"stat -c %U {tls}/key.pem") == "fleetfed-gateway"
+
+
+def test_a_status_file_can_neither_block_root_nor_control_its_terminal(host: LoneHost) -> None:
+    status, check = f"{DEVICE}/state/status.json", "! timeout 60 fleetfed join --check --only device 2>&1"
+    host.shell("systemctl stop fleetfed-device; echo '{\"updated\": 1e99}' > /etc/secret; chmod 600 /etc/secret")
+    host.shell(f"rm {status}; mkfifo {status}", user=ACCOUNT)
+    assert "has not reported" in host.shell(check)
+    host.shell(f"ln -sf /etc/secret {status}", user=ACCOUNT)
+    assert "Permission denied" in host.shell(check)
+    hostile = json.dumps({"updated": 1, "not_ready_reason": "\x1b[2J"})
+    host.shell(f"rm {status}; cat > {status}", stdin=hostile, user=ACCOUNT)
+    assert host.shell(check).endswith("\\x1b[2J")
+
+
+def test_an_edit_of_roots_file_keeps_its_comment_and_restarts_the_service_once(host: LoneHost) -> None:
+    host.shell(f"echo '# mine' >> {SETTINGS}")
+    join = "fleetfed join --only device --json --set device.data.scale=0.5"
+    assert [json.loads(host.shell(join))["changed"] for _ in range(2)] == [True, False]
+    assert "# mine" in host.shell(f"cat {DEVICE}/device.toml", user=ACCOUNT)
+
+
+def test_a_device_gets_a_new_identity_from_software_that_its_account_cannot_read(host: LoneHost) -> None:
+    host.shell(
+        "install -d -m 700 /home/pi; python3 -m venv --without-pip /home/pi/own; cp -a /opt/venv/lib /home/pi/own"
+    )
+    invited = json.loads(host.shell("fleetfed invite device --id d-new --json"))["invitation"]
+    join = f"/home/pi/own/bin/python -m fleetfed.cli join {invited} --replace --hardware other"
+    assert host.shell(join) == "device d-new: connected"

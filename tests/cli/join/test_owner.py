@@ -1,0 +1,54 @@
+"""Root works in another account's directory only with that account's permissions."""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.joined_hub import JoinedHub
+
+from fleetfed.cli.join.owner import as_owner
+from fleetfed.shared.errors import StorageError
+
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
+]
+NOBODY = 65534
+
+
+@pytest.fixture
+def theirs() -> Iterator[Path]:
+    # Other accounts cannot enter pytest's directories.
+    with tempfile.TemporaryDirectory() as name:
+        os.chown(name, NOBODY, NOBODY)
+        yield Path(name)
+
+
+def test_the_work_cannot_become_root_again(theirs: Path) -> None:
+    assert as_owner(theirs, os.getuid) == NOBODY
+    with pytest.raises(StorageError, match="not permitted"):
+        as_owner(theirs, lambda: os.seteuid(0))
+
+
+def test_a_fifo_cannot_block_root(theirs: Path) -> None:
+    os.mkfifo(theirs / "fifo", 0o644)
+    with pytest.raises(StorageError, match="no result within"):
+        as_owner(theirs, (theirs / "fifo").read_text, seconds=0.1)
+
+
+def test_root_writes_as_the_directorys_owner(hub: JoinedHub, theirs: Path) -> None:
+    hub.run(f"join coordinator.invitation --dir {theirs}")
+    assert {path.stat().st_uid for path in theirs.rglob("*")} == {NOBODY}
+    assert "another account controls" in hub.fails(f"join --dir {theirs} --run")
+
+
+@pytest.mark.parametrize("link", ["coordinator", "coordinator/identity"])
+def test_a_symlink_does_not_lead_root_into_its_own_directory(hub: JoinedHub, theirs: Path, link: str) -> None:
+    with tempfile.TemporaryDirectory() as target:
+        Path(target).chmod(0o755)
+        (theirs / link).parent.mkdir(exist_ok=True)
+        (theirs / link).symlink_to(target)
+        assert "Permission denied" in hub.fails(f"join coordinator.invitation --dir {theirs}", 3)
+        assert not list(Path(target).iterdir())

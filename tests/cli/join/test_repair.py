@@ -1,0 +1,67 @@
+"""A repeated `fleetfed join` repairs a damaged installation, or says what to do."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.joined_hub import JoinedHub
+
+from tests.cli.join.test_command import contents
+
+JOIN = "join coordinator.invitation --dir cloud"
+DAMAGE: dict[str, Callable[[Path], object]] = {
+    "missing": Path.unlink,
+    "truncated": lambda path: path.write_bytes(path.read_bytes()[:20]),
+    "garbage": lambda path: path.write_bytes(b"\xff" * 32),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_each_damaged_file_of_a_servers_identity_is_reported_and_restored(hub: JoinedHub, damage: str) -> None:
+    hub.run(JOIN)
+    before = contents("cloud")
+    for path in contents("cloud/coordinator/identity"):
+        DAMAGE[damage](path)
+        if path.suffix != ".key":
+            assert "Join again with" in hub.fails("join --dir cloud")
+        assert hub.run(JOIN)["changed"]
+        assert contents("cloud") == before
+
+
+@pytest.mark.parametrize("name", ["joined.json", "coordinator.toml", "model.tflite"])
+def test_a_lost_record_settings_file_or_model_comes_back(hub: JoinedHub, name: str) -> None:
+    hub.run(JOIN)
+    before = contents("cloud")
+    Path("cloud/coordinator", name).unlink()
+    hub.run(JOIN)
+    assert contents("cloud") == before
+
+
+@pytest.mark.parametrize("name", ["joined.json", "coordinator.toml"])
+def test_a_corrupt_record_or_settings_file_gets_a_remedy(hub: JoinedHub, name: str) -> None:
+    hub.run(JOIN)
+    Path("cloud/coordinator", name).write_text("{")
+    assert "elete it" in hub.fails(JOIN, 3 if name == "joined.json" else 2)
+
+
+def test_a_repair_never_brings_back_the_hubs_older_lists(hub: JoinedHub) -> None:
+    hub.run("invite operator ann")
+    before = contents("hub/enroller/authority")
+    Path("hub/enroller/identity/certificate.bin").unlink()
+    hub.run("join hub.invitation --dir hub")
+    assert contents("hub/enroller/authority") == before
+    Path("hub/enroller/authority/crl-site.pem").unlink()
+    assert "may lack later revocations" in hub.fails("join hub.invitation --dir hub")
+
+
+def test_a_damaged_device_is_told_to_replace_its_identity_and_a_lost_record_comes_back(hub: JoinedHub) -> None:
+    join = f"join {hub.invite('--id d-1')} --dir d"
+    hub.run(join)
+    before = contents("d")
+    Path("d/device/joined.json").unlink()
+    hub.run(join)
+    assert contents("d") == before
+    Path("d/device/identity/certificate.bin").unlink()
+    assert "--replace" in hub.fails(join)
+    hub.run("revoke d-1", 1)
+    hub.run(f"join {hub.invite()} --dir d --replace")
