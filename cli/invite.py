@@ -32,7 +32,7 @@ from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, update_trust
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
@@ -128,18 +128,20 @@ def device(
         raise click.UsageError("--id names one device, so it cannot be combined with --count")
     endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None
     hub, now = Hub(config), unix_ms()
-    keyring, own = require_keyring(directory, hub, "inviting a device"), hub.identity
+    keyring = require_keyring(directory, hub, "inviting a device")
+    owners = owners_of(keyring)
+    root = owners.roots[-1]
     secret, grant = admissions.invite(keyring, site=site, owner=owner, device=name, now=now)
     token = endorsed.bind(secret) if endorsed else base64.urlsafe_b64encode(secret).decode().rstrip("=")
-    wanted = InviteDevices(grant=grant, uses=count, lifetime=expires, spent=spent, root=own.root, bundle=own.bundle)
+    wanted = InviteDevices(grant=grant, uses=count, lifetime=expires, spent=spent, root=root, bundle=owners.bundle())
     hub.ask(wanted, keyring.signing_key)
     text = Invitation(
-        fleet=own.certificate.fleet,
+        fleet=keyring.fleet,
         ca=pin(hub.ca),
         expires=now + expires,
         hub=hub_url(host, hub_address(hub.url)[1]) if host else hub.url,
         token=token,
-        root=pin(own.authority_key, own.root),
+        root=pin(keyring.authority_key, root),
     ).to_text()
     label = label_of(grant.number)
     if as_json:

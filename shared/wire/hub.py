@@ -28,7 +28,7 @@ class InviteDevices:
 
     Attributes:
         uses, lifetime, spent: As for `Enroller.add_token`.
-        root, bundle: The operator's trust metadata, which the invitation pins.
+        root, bundle: The owners' trust metadata, which the invitation pins.
     """
 
     op: Literal["invite"] = "invite"

@@ -10,9 +10,13 @@ from fleetfed_testing.joined_hub import JoinedHub
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
+from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
+from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.device import config as device_config
 from fleetfed.gateway import config as gateway_config
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.trust.identity import Identity
 
 
 def acl(hub: JoinedHub, site: str = "_") -> str:
@@ -137,3 +141,14 @@ def test_invitation_is_canceled_alone_or_revoked_with_its_devices_wherever_they_
 
 def test_line_of_a_device_is_short_enough_to_paste(hub: JoinedHub) -> None:
     assert len(hub.invite(f"--owner {'o' * 48} --id d-{'1' * 46}")) < 200
+
+
+def test_device_pins_the_owners_latest_root_and_a_new_hub_gets_the_moves(hub: JoinedHub) -> None:
+    hub.run("keys renew")
+    hub.run(f"join {hub.invite('--id d-1')} --dir d")
+    assert Identity.load(Path("d/device/identity")).root == owners_of(Keyring.load(Path("keys"))).roots[1]
+    hub.run("invite gateway --site north")
+    hub.run("move d-1 --site north", 1)
+    hub.run("invite hub --hub localhost --out next.invitation")
+    hub.run("join next.invitation --dir next")
+    assert read_moves(Path("next/enroller/authority"))["d-1"].device.site == "north"

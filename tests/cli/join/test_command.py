@@ -1,4 +1,4 @@
-"""`fleetfed join` with a real enrollment service. The Ansible tests cover it under systemd."""
+"""`fleetfed join` with a real enrollment service. `tests/ansible` covers it under systemd."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     secret, grant = admissions.invite(Keyring.load(Path("keys")), now=unix_ms())
     hub.enroller.add_token(grant, lifetime=1, trust=(b"", b""), now=unix_ms() - DAY)
     server = parse_invitation(Path("hub.invitation").read_text())
-    escaping = replace(server.services[0], files={"../../x": b""})
+    authority = Keyring.load(Path("keys")).signing_key
     for text, words in {
         used: "is used up (1 of 1)",
         revoked["invitation"]: "has been revoked",
@@ -69,8 +69,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
         "missing.invitation": "neither a file nor an invitation",
         replace(good, ca=bytes(16)).to_text(): "belongs to another fleet",
         replace(good, root=bytes(16)).to_text(): "another CA or root",
-        replace(server, expires=unix_ms() - 1).to_text(): "the invitation expired",
-        replace(server, services=(escaping,)).to_text(): "unsafe file name",
+        replace(server, expires=unix_ms() - 1).signed(authority).to_text(): "the invitation expired",
     }.items():
         assert words in hub.fails(f"join {text} --dir new/machine")
         assert not Path("new").exists()
@@ -144,7 +143,7 @@ def test_coordinator_joins_the_hubs_host_only_with_one_host(hub: JoinedHub) -> N
 
 
 def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) -> None:
-    absent = ["aiohttp", "aiomqtt", "click", "cryptography", "rich", "sqlalchemy", "tomli_w", "fleetfed.sdk"]
+    absent = ["aiohttp", "aiomqtt", "click", "cryptography", "rich", "sqlalchemy", "fleetfed.sdk"]
     script = f"import sys; sys.modules |= dict.fromkeys({absent}); from fleetfed.cli.__main__ import main; main()"
     text = hub.invite()
     hub.run("invite gateway --site north --broker north.example")

@@ -106,3 +106,11 @@ def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enr
     assert Identity.load(enrollment.path / "again").spent == SPENT_ALL
     assert PrivacySpending().with_at_least(again.spent).participations == SPENT_ALL
     assert PrivacySpending(participations=3).with_at_least(first.spent).participations == 3
+
+
+@pytest.mark.parametrize("seal", [False, True])
+def test_planted_key_file_makes_enrollment_load_no_library(enrollment: EnrollmentHarness, seal: bool) -> None:
+    planted = f"fleetfed-key pkcs11 {bytes(32).hex()}\npkcs11:object=a?module-path=/var/lib/evil.so\n"
+    write_atomic(enrollment.path / "d1" / "signing.key", planted.encode(), mode=0o600)
+    with pytest.raises(ConfigError, match="generates its own key"):
+        enroll.first_request(enrollment.path / "d1", enrollment.token(), config=EnrollmentConfig(), now=NOW, seal=seal)
