@@ -15,7 +15,7 @@ from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import AdmittedDevice
+from fleetfed.shared.wire.admission import AdmittedDevice
 from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, ImportAuthority
 
 

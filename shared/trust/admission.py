@@ -19,7 +19,7 @@ from typing import Final
 
 from fleetfed.shared.trust.certificates import SERIALS, Certificate
 from fleetfed.shared.trust.keys import SigningKey, signature_is_good
-from fleetfed.shared.wire.enrollment import ADMISSION_SIZE, MAX_INVITATION, AdmittedDevice, Grant
+from fleetfed.shared.wire.admission import ADMISSION_SIZE, MAX_INVITATION, AdmittedDevice, Grant
 from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, key_id
 
 DEVICE_PREFIX: Final = "d-"

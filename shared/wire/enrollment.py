@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE, SIGNATURE_SIZE
-from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Id, Millis
+from fleetfed.shared.wire.fields import Bytes16, Bytes32, Millis
 from fleetfed.shared.wire.limits import KIB, MAX_ID
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
@@ -20,9 +20,6 @@ MAX_REQUEST: Final = 4 * KIB
 """Largest request in bytes; checked before anything is read."""
 MAX_ANSWER: Final = 256 * KIB
 TOKEN_SIZE: Final = 16
-ADMISSION_SIZE: Final = 32 + 2 * SIGNATURE_SIZE
-MAX_INVITATION: Final = 2**31 - 1
-"""Largest number of an invitation, so that the serial numbers of its devices fit into 63 bits."""
 IMAGE_PREFIX: Final = "image:"
 """Marks a hardware name that all boards from one disk image may share."""
 
@@ -37,38 +34,6 @@ class Purpose(StrEnum):
     """Get a first certificate for a token."""
     RENEW = "renew"
     """Get a certificate that expires later, for a key that has one."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Grant:
-    """The authority's permission for an invitation to admit devices; see `fleetfed.shared.trust.admission`.
-
-    Attributes:
-        number: identifies the invitation in its label and in the serial numbers of its devices.
-        key: the invitation's public key.
-        site, owner: those of its devices.
-        device: the id of its one device; empty if each id is derived from the device's key.
-        signature: the authority's, which also covers the fleet's name.
-    """
-
-    number: Annotated[int, Range(1, MAX_INVITATION)]
-    key: Bytes32
-    site: Id
-    owner: Id
-    device: Annotated[str, Length(0, MAX_ID)] = ""
-    signature: Annotated[bytes, Length(0, SIGNATURE_SIZE)] = b""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AdmittedDevice:
-    """The fields of an enrolled device's certificate that the hub cannot choose. ``admission`` proves the others."""
-
-    id: Id
-    site: Id
-    owner: Id
-    serial: Count
-    public_key: Bytes32
-    admission: Annotated[bytes, Length(ADMISSION_SIZE, ADMISSION_SIZE)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

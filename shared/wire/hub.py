@@ -10,7 +10,8 @@ from typing import Annotated, Final, Literal
 
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire.enrollment import SPENT_ALL, AdmittedDevice, Grant
+from fleetfed.shared.wire.admission import AdmittedDevice, Grant
+from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 from fleetfed.shared.wire.limits import MAX_REVOKED, MIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT

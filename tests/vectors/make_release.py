@@ -25,7 +25,7 @@ from fleetfed.device.serving.examples import Examples
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.invitation import Invitation
 from fleetfed.shared.version import VERSION
-from fleetfed.shared.wire.enrollment import Grant
+from fleetfed.shared.wire.admission import Grant
 from tests.vectors import make_formats, make_wire
 
 _LEFT_OUT = {"logs", "broker.toml", "operator.toml"}

@@ -42,15 +42,8 @@ from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import unreadable
-from fleetfed.shared.wire.enrollment import (
-    IMAGE_PREFIX,
-    SPENT_ALL,
-    AdmittedDevice,
-    EnrollAnswer,
-    EnrollRequest,
-    Grant,
-    Purpose,
-)
+from fleetfed.shared.wire.admission import AdmittedDevice, Grant
+from fleetfed.shared.wire.enrollment import IMAGE_PREFIX, SPENT_ALL, EnrollAnswer, EnrollRequest, Purpose
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _ANSWERS_KEPT: Final = 30 * DAY

@@ -19,7 +19,7 @@ from fleetfed.shared.system.database import WrongSchemaError, open_database, tra
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.trust.admission import label_of
 from fleetfed.shared.trust.certificates import SERIALS
-from fleetfed.shared.wire.enrollment import AdmittedDevice, Grant
+from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 
 _VERSION: Final = 4
 _SCHEMA: Final = """

@@ -20,7 +20,8 @@ from fleetfed.shared.trust.admission import DEVICE_PREFIX
 from fleetfed.shared.trust.certificates import SERIALS
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.enrollment import TOKEN_SIZE, AdmittedDevice, Grant
+from fleetfed.shared.wire.admission import AdmittedDevice, Grant
+from fleetfed.shared.wire.enrollment import TOKEN_SIZE
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import check_id
 

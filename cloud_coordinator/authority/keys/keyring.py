@@ -46,8 +46,8 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority
+from fleetfed.shared.wire.admission import MAX_INVITATION
 from fleetfed.shared.wire.codec import written_fields
-from fleetfed.shared.wire.enrollment import MAX_INVITATION
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations

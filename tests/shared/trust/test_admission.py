@@ -13,7 +13,7 @@ from fleetfed.shared.trust.certificates import SERIALS, Certificate, RevokedSeri
 from fleetfed.shared.trust.enrollment import enrollment_authority
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import Authority, Verifier
-from fleetfed.shared.wire.enrollment import MAX_INVITATION, Grant
+from fleetfed.shared.wire.admission import MAX_INVITATION, Grant
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 from fleetfed.shared.wire.messages import Revocations
 
