@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
-from fleetfed.cli.members import require_keyring, revoke_members
+from fleetfed.cli.members import needs_keys, require_keyring, revoke_members
 from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
 from fleetfed.cli.server_options import (
     BROKER_PORT,
@@ -253,18 +254,40 @@ def hub(
 ) -> int:
     """Write the invitation of a new hub identity, without a gateway.
 
-    On the same host, the hub keeps its device registry. Run `fleetfed keys publish` once it has joined.
+    The ports and the broker default to those of the former hub. On the same host, the hub keeps its device registry.
+    Run `fleetfed keys publish` once it has joined.
     """
     keyring, out = Keyring.load(directory), require_new(out or Path("hub.invitation"), "--out")
     operator_of_fleet(config, keyring.fleet)
-    members = invitations.issue_hub(keyring, hosts, port, broker_address(broker, broker_port), now=unix_ms())
+    network = Network.load(directory)
+    broker_entry = network.brokers.get(CLOUD_SITE)
+    # Members know the former hub's addresses.
+    if network.hub and _is_default("port"):
+        _, port = hub_address(network.hub)
+    if broker_entry is not None and _is_default("broker_port"):
+        broker_port = broker_entry.port
+    address = broker_address(broker, broker_port)
+    if broker_entry is not None and not broker_entry.id and _is_default("broker"):
+        address = broker_entry.host, broker_port
+    former = [each.id for each in _live(keyring, MemberRole.ENROLLER)]
+    if broker_entry is not None and broker_entry.id:
+        former.append(broker_entry.id)
+    members = invitations.issue_hub(keyring, hosts, port, address, now=unix_ms())
     code = _finish(keyring, members, out, None, as_json)
     if not as_json:
         print(f'Then check that {config} has hub = "{hub_url(hosts[0], port)}", and run `fleetfed keys publish`.')
+        if former:
+            print(f"To revoke the former hub, run `fleetfed revoke {' '.join(former)}`, and publish again.")
     return code
 
 
+def _is_default(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is ParameterSource.DEFAULT
+
+
 def _open(directory: Path, config: Path) -> Keyring:
+    if not directory.exists():
+        raise needs_keys("an invitation", directory)
     keyring = Keyring.load(directory)
     operator_of_fleet(config, keyring.fleet)
     if not Network.load(directory).hub:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -24,9 +25,11 @@ from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevic
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
-from fleetfed.shared.trust.admission import label_of, number_of
+from fleetfed.shared.trust.admission import DEVICE_PREFIX, granted_id, label_of, number_of
 from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.wire.admission import AdmittedDevice
 from fleetfed.shared.wire.hub import ListEnrollments, LockOut, Unlock
+from fleetfed.shared.wire.limits import MAX_ID
 
 
 @click.command(epilog=output.example("fleetfed members --site north"))
@@ -50,6 +53,8 @@ def members(site: str | None, owner: str | None, operator: Path | None, director
     if as_json:
         output.print_json({"members": rows})
         return
+    if keyring is None:
+        click.echo("Without the key directory, only enrolled devices are listed.", err=True)
     output.table(
         ("id", "role", "site", "owner", "invitation", "valid until", "state"),
         (
@@ -100,12 +105,19 @@ def move(names: tuple[str, ...], site: str, config: Path, directory: Path, as_js
 )
 @click.argument("names", nargs=-1, metavar="[ID|SERIAL|INVITATION]...")
 @click.option("--with-devices", is_flag=True, help="Also revoke every device that has used these invitations.")
+@click.option("--unlisted", is_flag=True, help="Revoke devices by ID, even if the hub is down or does not list them.")
 @click.option("--undo", is_flag=True, help="End the lockout and the quarantine of devices that are not revoked.")
 @operator_option("the coordinator and the hub are updated immediately")
 @key_directory_option
 @output.json_option
 def revoke(
-    names: tuple[str, ...], with_devices: bool, undo: bool, operator: Path | None, directory: Path, as_json: bool
+    names: tuple[str, ...],
+    with_devices: bool,
+    unlisted: bool,
+    undo: bool,
+    operator: Path | None,
+    directory: Path,
+    as_json: bool,
 ) -> int:
     """Remove members from the fleet, or cancel invitations.
 
@@ -115,13 +127,15 @@ def revoke(
     The exit code is 1 if the hub or the coordinator was not reached, or if signatures are missing. The command is safe
     to repeat. Without arguments, it sends the current lists again.
     """
-    if undo and (with_devices or not names or operator is None):
-        raise click.UsageError("--undo needs the IDs of devices and an operator.toml, and excludes --with-devices")
+    if undo and (with_devices or unlisted or not names or operator is None):
+        raise click.UsageError("--undo needs the IDs of devices and an operator.toml, and no other flag")
+    if with_devices and not any(map(number_of, names)):
+        raise click.UsageError("--with-devices needs the label of an invitation; see `fleetfed invite list`")
     keyring = None if undo else find_keyring(directory, operator)
     if keyring is not None:
-        result = revoke_members(keyring, names, operator, with_devices=with_devices)
-    elif with_devices or not names or operator is None:
-        raise _needs_keys("signing a revocation list", directory)
+        result = revoke_members(keyring, names, operator, with_devices=with_devices, unlisted=unlisted)
+    elif with_devices or unlisted or operator is None or not _are_enrolled(names):
+        raise needs_keys("signing a revocation list", directory)
     elif undo:
         result = _unlock(names, operator)
     else:
@@ -131,6 +145,10 @@ def revoke(
     else:
         result.show()
     return result.exit_code
+
+
+def _are_enrolled(names: Sequence[str]) -> bool:
+    return bool(names) and all(name.startswith(DEVICE_PREFIX) or number_of(name) for name in names)
 
 
 def find_keyring(directory: Path, operator: Path | None) -> Keyring | None:
@@ -145,14 +163,15 @@ def require_keyring(directory: Path, hub: Hub, purpose: str) -> Keyring:
         ConfigError: It is missing, or belongs to another fleet.
     """
     if not directory.exists():
-        raise _needs_keys(purpose, directory)
+        raise needs_keys(purpose, directory)
     keyring = Keyring.load(directory)
     if keyring.authority_key != hub.identity.authority_key:
         raise ConfigError(f"the keys in {directory} are not those of the fleet at {hub.url}. Check --dir and --config")
     return keyring
 
 
-def _needs_keys(purpose: str, directory: Path) -> ConfigError:
+def needs_keys(purpose: str, directory: Path) -> ConfigError:
+    """Return the error for a command that has found no key directory."""
     return ConfigError(
         f"{purpose} needs the key directory, but {directory} does not exist. Specify it with --dir, or ask the person "
         "who has it"
@@ -187,13 +206,13 @@ class Revocation:
         for verb, names in (("Revoked", self.revoked), ("Locked out", self.locked_out), ("Unlocked", self.unlocked)):
             console.print_lines(*(f"{verb} {name}." for name in names))
         print_missing(self.missing)
-        console.print_lines(self.detail)
+        console.print_lines(*self.detail.splitlines())
         if self.crl is not None:
             print(f"To revoke the TLS certificates too, copy {self.crl} to each broker and reload it (SIGHUP).")
 
 
 def revoke_members(
-    keyring: Keyring, names: Sequence[str], operator: Path | None, *, with_devices: bool = False
+    keyring: Keyring, names: Sequence[str], operator: Path | None, *, with_devices: bool = False, unlisted: bool = False
 ) -> Revocation:
     """Sign a new revocation list, and send it to the hub and the coordinator of the configuration ``operator``.
 
@@ -202,6 +221,7 @@ def revoke_members(
         names: IDs, serial numbers, and labels of invitations.
         operator: ``operator.toml``; None to send nothing.
         with_devices: Whether an invitation's devices are revoked with it. Otherwise the hub only cancels it.
+        unlisted: Whether devices are revoked without asking the hub, which would detect a mistyped ID.
 
     Raises:
         ConfigError: A name is unknown.
@@ -224,16 +244,25 @@ def revoke_members(
             canceled.append(name)
         else:
             enrolled.append(name)
-    if hub:
-        # The hub's devices come first, so that an unknown name changes nothing.
-        entries += map(str, admissions.serials_of(keyring, hub.admitted(keyring, enrolled)))
-        if canceled:
-            hub.ask(LockOut(names=tuple(canceled)))
-    if canceled and not entries:
+    # The hub's devices come first, so that an unknown name changes nothing.
+    by_id = enrolled
+    if hub and not unlisted:
+        devices = _find_at_hub(hub, keyring, enrolled)
+        entries += map(str, admissions.serials_of(keyring, devices))
+        # Several invitations can name the same ID, and the hub may report only one. Other IDs have one admission.
+        by_id = [each.id for each in devices if granted_id(each)]
+    for name in by_id:
+        if not re.fullmatch(f"{DEVICE_PREFIX}[a-z0-9_-]{{1,{MAX_ID - len(DEVICE_PREFIX)}}}", name):
+            raise ConfigError(f"{name} is neither a member of the key directory nor the ID of an enrolled device")
+    if hub and canceled:
+        hub.ask(LockOut(names=tuple(canceled)))
+    if canceled and not entries and not enrolled:
         detail = "Devices that have joined stay members. To revoke them too, add --with-devices."
         return Revocation(revoked=names, delivered=True, detail=detail)
 
-    keyring.revoke(entries, now=unix_ms(), active=fetch_list(operator) if operator else None)
+    live = {each.id for each in keyring.members if not each.revoked}
+    notes = [f"{name} was already revoked; see `fleetfed members`." for name in names if name in known - live]
+    keyring.revoke(entries, now=unix_ms(), active=fetch_list(operator) if operator else None, devices=by_id)
     missing, problems = update_trust(keyring, (), now=unix_ms()), []
     if signed := keyring.revocations():
         problems.append(deliver_list(operator, signed))
@@ -241,13 +270,23 @@ def revoke_members(
         raise ConfigError("no revocation list exists yet. Specify the ID that you want to revoke.")
     if hub:
         problems.append(_update_hub(hub, keyring))
+    outcome = "\n".join(filter(None, problems)) or "The fleet's revocation lists are up to date."
     return Revocation(
         revoked=names,
         delivered=not any(problems),
-        detail=" ".join(filter(None, problems)) or "The fleet's revocation lists are up to date.",
+        detail="\n".join([*notes, outcome]),
         crl=keyring.crl_file() if hub is None else None,
         missing=missing,
     )
+
+
+def _find_at_hub(hub: Hub, keyring: Keyring, names: Sequence[str]) -> Sequence[AdmittedDevice]:
+    try:
+        return hub.admitted(keyring, names)
+    except (ConfigError, NoAnswerError) as error:
+        if not _are_enrolled(names):
+            raise
+        raise type(error)(f"{error}. If you are sure of the IDs, add --unlisted") from error
 
 
 def _update_hub(hub: Hub, keyring: Keyring) -> str:
@@ -261,21 +300,34 @@ def _update_hub(hub: Hub, keyring: Keyring) -> str:
 
 def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
     """Shut devices out as far as an operator can without the key directory, and cancel invitations."""
-    devices = [each.id for each in Hub(operator).ask(LockOut(names=tuple(names))).admitted]
     canceled = [name for name in names if number_of(name)]
+    devices = [name for name in names if name not in canceled]
+    hub = Hub(operator)
+    if canceled:
+        hub.ask(LockOut(names=tuple(canceled)))
     if not devices:
         return Revocation(revoked=canceled, delivered=True, detail="Devices that have joined stay members.")
+
+    # The hub may be down or stolen, so the quarantine does not depend on its answer.
+    problems = []
+    try:
+        hub.ask(LockOut(names=tuple(devices)))
+    except (NoAnswerError, CommandFailedError, ConfigError) as error:
+        problems.append(f"The brokers were not updated: {error}.")
     reason = "locked out, until the authority revokes it"
-    problem = _send(operator, [QuarantineDevice(id=name, reason=reason) for name in devices])
-    detail = problem or "The brokers refuse the devices, and they are quarantined."
-    detail += f" They are not revoked yet. With the key directory, run: fleetfed revoke {' '.join(names)}"
-    return Revocation(revoked=canceled, locked_out=devices, delivered=not problem, detail=detail)
+    if problem := _send(operator, [QuarantineDevice(id=name, reason=reason) for name in devices]):
+        problems.append(problem)
+    elif problems:
+        problems.append("The devices are quarantined. If an ID is mistyped, run `fleetfed fleet unquarantine ID`.")
+    detail = " ".join(problems) or "The brokers refuse the devices, and they are quarantined."
+    detail += f" They are not revoked yet. With the key directory, run: fleetfed revoke {' '.join(devices)}"
+    return Revocation(revoked=canceled, locked_out=devices, delivered=not problems, detail=detail)
 
 
 def _unlock(names: Sequence[str], operator: Path) -> Revocation:
-    devices = [each.id for each in Hub(operator).ask(Unlock(names=tuple(names))).admitted]
-    problem = _send(operator, [UnquarantineDevice(id=name) for name in devices])
-    return Revocation(unlocked=devices, delivered=not problem, detail=problem or "The devices can take part again.")
+    Hub(operator).ask(Unlock(names=tuple(names)))
+    problem = _send(operator, [UnquarantineDevice(id=name) for name in names])
+    return Revocation(unlocked=names, delivered=not problem, detail=problem or "The devices can take part again.")
 
 
 def _send(operator: Path, changes: Sequence[QuarantineDevice | UnquarantineDevice]) -> str:

@@ -6,6 +6,7 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass
 
+from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.invitation import Invitation
@@ -81,7 +82,8 @@ class Anchor:
             chain = [each.decode(errors="replace") for each in roots_of(offer.bundle)]
             # Only the versions after the pinned one have been verified.
             roots += chain[json.loads(roots[-1])["signed"]["version"] :]
-            if trusted.trust is not None:
+            # Expired metadata may list an authority that the owners have removed since.
+            if trusted.trust is not None and trusted.trust.expiries["targets"] > unix_ms():
                 successors = [each.public_key.hex() for each in trusted.trust.authorities if each.roles == set(Role)]
         authority, former = offer.authority.hex(), self.former
         if authority != self.authority:

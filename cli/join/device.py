@@ -1,4 +1,4 @@
-"""Give a device its identity. This runs as the owner of the device's directory."""
+"""Give a device its identity, or repair it. This runs as the owner of the device's directory."""
 
 from __future__ import annotations
 
@@ -11,17 +11,22 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli.join import repair
 from fleetfed.cli.join.anchor import Anchor, Offer
-from fleetfed.cli.join.services import JoinRecord, LocalService
+from fleetfed.cli.join.services import UNASSIGNED_HOST, JoinRecord, LocalService
 from fleetfed.device.config import DeviceConfig
+from fleetfed.device.enrollment.config import EnrollmentConfig
+from fleetfed.device.enrollment.enroll import renew
 from fleetfed.device.enrollment.hardware import hardware_name
 from fleetfed.device.enrollment.invited import InvitedDevice
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.keystore.tpm import TOKEN_MARK
-from fleetfed.shared.node.hub_client import NotReachedError
+from fleetfed.shared.mqtt.assignment import ASSIGNMENT_FILE
+from fleetfed.shared.node.hub_client import NotReachedError, fetch_ca
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.identity import FLEET_FILE, Identity
+from fleetfed.shared.trust.identity import CERTIFICATE_FILE, FLEET_FILE, KEY_FILE, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin
 
 _RETRY: Final = 5.0
@@ -67,12 +72,22 @@ class DeviceJoin:
         if record is None:
             self._check_leftover()
             return self._record(invited)
-        if record.hardware != self._board:
+        if record.token != self._token:
+            console.print_lines(
+                f"{record.id} has already joined, so the invitation was not used. For a new identity, add --replace.",
+                file=sys.stderr,
+            )
+        if self._is_other_board(record):
             console.print_lines(
                 f"warning: {record.id} enrolled on other hardware. If this disk is a copy, join again with --replace.",
                 file=sys.stderr,
             )
         return record
+
+    def _is_other_board(self, record: JoinRecord) -> bool:
+        # A name that was given with --hardware cannot be detected again.
+        is_comparable = self._options.hardware or not EnrollmentConfig.load(self._settings.identity).hardware
+        return bool(is_comparable) and record.hardware != self._board
 
     def _enroll(self) -> bool:
         """Return whether the identity is complete."""
@@ -85,7 +100,7 @@ class DeviceJoin:
             return False
         with _removed_if_empty(self._service.directory):
             if options.response:
-                device.accept(options.response.read_bytes())
+                _accept_file(device, options.response)
             else:
                 _retry(lambda: device.enroll(self._settings.broker), options.timeout)
         return True
@@ -117,6 +132,44 @@ class DeviceJoin:
         )
         is_sealed = self._options.tpm or TOKEN_MARK in self._invitation.token
         return replace(record, hardware=self._board, token=self._token, tpm=is_sealed)
+
+
+def restore_public_files(settings: DeviceConfig, record: JoinRecord) -> list[str]:
+    """Get a device's lost public files again, from its record and its hub; return their names.
+
+    Raises:
+        ConfigError, RemoteProtocolError: The hub rejects the device.
+        NotReachedError: The hub did not answer.
+    """
+    identity = settings.identity
+    if repair.damaged_files(identity, (FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "tls/key.pem", "trust/bundle.bin")):
+        return []
+    names = ["trust/root.json", "tls/ca.pem", "tls/cert.pem"]
+    url = EnrollmentConfig.load(identity).url
+    if settings.broker.host == UNASSIGNED_HOST:
+        names.append(ASSIGNMENT_FILE)
+    lost = repair.damaged_files(identity, names) if url else []
+    if "trust/root.json" in lost:
+        write_atomic(identity / "trust/root.json", record.anchor.roots[-1].encode())
+    if "tls/ca.pem" in lost:
+        write_atomic(identity / "tls/ca.pem", fetch_ca(url, bytes.fromhex(record.ca), via=settings.broker))
+    if "tls/cert.pem" in lost or ASSIGNMENT_FILE in lost:
+        renew(identity, now=unix_ms(), via=settings.broker)
+    still_lost = repair.damaged_files(identity, lost)
+    return [f"{identity.name}/{name}" for name in lost if name not in still_lost]
+
+
+def _accept_file(device: InvitedDevice, path: Path) -> None:
+    try:
+        answer = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}. Copy it from the hub") from error
+    try:
+        device.accept(answer)
+    except RemoteProtocolError as error:
+        raise ConfigError(
+            f"{path} is not the output of `fleetfed enroller sign` for this device's latest request ({error})"
+        ) from error
 
 
 def _retry(attempt: Callable[[], None], seconds: float) -> None:

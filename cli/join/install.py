@@ -19,7 +19,7 @@ from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.invitation import Invitation, ServiceFiles
+from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, pin
 from fleetfed.shared.trust.invitation_content import required_files
 
 _DEVICE_SETTINGS: Final = 'identity = "identity"\nstate = "state"\n'
@@ -105,10 +105,17 @@ class Installation:
         anchor = accepted[0] if accepted else Anchor.first(offer)
         if record is not None and files.site != record.site:
             raise ConfigError(f"this machine already runs {record.id}, so {files.id} needs another machine or --dir")
-        if record is not None and anchor.authority == record.anchor.authority and files.serial <= record.serial:
-            if files.serial == record.serial:
+        key_hash = pin(files.files["identity/signing.key"]).hex()
+        if record is not None and anchor.authority == record.anchor.authority:
+            if files.serial < record.serial:
+                console.print_lines(
+                    f"Kept {record.id}, which is newer than the invitation's {files.id}.", file=sys.stderr
+                )
+                return
+            # A restored key directory can repeat a serial number, so only the key identifies the same invitation.
+            if key_hash == record.token:
                 self._files = files
-            return
+                return
 
         self._files, self._is_new = files, not has_lost_record
         if self._is_new:
@@ -121,6 +128,7 @@ class Installation:
             site=files.site,
             serial=files.serial,
             settings=files.settings,
+            token=key_hash,
             standby=bool(record and record.standby),
         )
 
@@ -153,18 +161,24 @@ class Installation:
             record = self._enroll(self._invitation)
         if record is None:
             return True
+        if service.name == "device":
+            restored = self._repair_device(record)
         for name in restored:
             console.print_lines(f"Restored {service.directory / str(name)}.", file=sys.stderr)
         self._check_intact()
 
         if self._options.standby is not None and service.name == "coordinator":
             record = replace(record, standby=self._options.standby)
-        if record != self._record:
+        if self._record is None:
+            # Settings without a record would look like somebody else's.
             service.save_record(record)
         if self._settings.current is None and self._record is not None:
             console.print_lines(f"warning: {service.settings_file} was missing. Check its settings.", file=sys.stderr)
         if self.table != self._settings.current:
             service.save_settings(self._settings.text_for(self.table))
+        if self._record is not None and record != self._record:
+            # This comes last, because a repeated command applies only the settings that differ from the record's.
+            service.save_record(record)
         return bool(restored) or (record, self.table) != (self._record, self._settings.current)
 
     def _write_files(self) -> list[str]:
@@ -187,7 +201,7 @@ class Installation:
         if self._is_new:
             create_state(self._config, now=unix_ms())
         elif not (self._config.state / "ca.key").exists():
-            # An empty registry would forget every device and every revocation of one.
+            # A new CA would lock out every device until it renews.
             raise ConfigError(
                 f"{self._config.state} has lost the hub's CA key. Restore that directory from a backup, or join with a "
                 "new invitation from `fleetfed invite hub`"
@@ -204,6 +218,12 @@ class Installation:
 
         text = as_owner(self.service.directory, enroll, seconds=self._options.timeout + _WORK_SECONDS)
         return JoinRecord.from_json(str(text)) if text else None
+
+    def _repair_device(self, record: JoinRecord) -> list[str]:
+        from fleetfed.cli.join.device import restore_public_files
+
+        directory = self.service.directory
+        return list(as_owner(directory, lambda: restore_public_files(self._config, record), seconds=_WORK_SECONDS))
 
     def _check_intact(self) -> None:
         """Raise `ConfigError` if a file of the identity is missing or corrupt."""

@@ -23,7 +23,7 @@ examples:
   fleetfed join north.invitation --dir north --run
 
 exit codes:
-  0 connected   1 not connected   2 invalid invitation or settings   4 the hub did not answer"""
+  0 connected   1 not connected   2 invalid invitation or settings   3 corrupt files   4 the hub did not answer"""
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -16,6 +16,7 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
+from fleetfed.shared.trust.identity import issuer_of
 from fleetfed.shared.trust.keys import SigningKey, is_key_file
 from fleetfed.shared.trust.metadata import roots_of
 
@@ -78,7 +79,7 @@ def _is_valid(path: Path, data: bytes) -> bool:
         return "id" in table and bool(bytes.fromhex(table["authority"]))
     if path.name == "certificate.bin":
         table = tomllib.loads(path.with_name("fleet.toml").read_text("utf-8-sig"))
-        certificates.verify(data, bytes.fromhex(table.get("issuer") or table["authority"]))
+        certificates.verify(data, issuer_of(data, table) or bytes.fromhex(table["authority"]))
     elif path.name == "bundle.bin":
         roots_of(data)
     elif path.suffix == ".key":

@@ -30,6 +30,8 @@ class _Kind:
     command: str
 
 
+UNASSIGNED_HOST: Final = "broker.invalid"
+"""In a device's checked settings, this takes the place of the host that the hub assigns."""
 _CLOUD: Final = ("aiohttp", "click", "cryptography", "sqlalchemy")
 KINDS: Final = {
     "enroller": _Kind(
@@ -70,7 +72,8 @@ class JoinRecord:
         fleet, ca: As in the invitation. The pin is in hex.
         anchor: The authority and the roots that a later invitation must come from.
         id, site, serial, settings: As in `ServiceFiles`.
-        hardware, token: The board on which a device enrolled, and the hash of its token.
+        hardware: The board on which a device enrolled.
+        token: The hash of the invitation's secret: a device's token, or another member's signing key.
         tpm: Whether a device's key is sealed to the TPM.
         standby: Whether a coordinator waits until no other one runs.
     """
@@ -171,7 +174,7 @@ class LocalService:
         broker = table.get("broker", {})
         if self.name == "device" and isinstance(broker, dict):
             # The hub assigns the real host.
-            table = table | {"broker": {"host": "broker.invalid"} | broker}
+            table = table | {"broker": {"host": UNASSIGNED_HOST} | broker}
         return config.build(self.schema(), table, where=KINDS[self.name].file, base=self.directory)
 
     def command(self) -> list[str]:

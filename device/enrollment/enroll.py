@@ -12,8 +12,8 @@ device that loses power or the answer sends the same bytes again and gets the sa
 
 The invitation's private key is used once, in memory, and is never written here.
 
-A renewal replaces two files, each in one step and in any order: old and new certificates are valid at the same time.
-Messages that were signed before carry the old certificate and stay valid until it expires.
+A renewal replaces each file in one step, and a power cut leaves a usable identity. Messages that were signed before
+carry the old certificate and stay valid until it expires.
 """
 
 from __future__ import annotations
@@ -78,10 +78,14 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
     invitation = admission.invitation_key(_open_token(token))
     hardware = config.hardware or hardware_name(directory.parent)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    kept = _pending(directory)
+    if kept is None or kept.invitation != invitation.public:
+        # The hub may have kept an earlier request. It would then hold two admissions of one key, for two sites.
+        for name in (PENDING, KEY_FILE, f"{TLS_DIRECTORY}/key.pem"):
+            (directory / name).unlink(missing_ok=True)
     if seal or tpm.TOKEN_MARK in token:
         key, _ = _keys(directory)
         key.sealed().save(directory / KEY_FILE)
-    kept = _pending(directory)
     if kept is not None and (kept.invitation, kept.hardware) == (invitation.public, hardware):
         # The answer to this request was lost; the same bytes get the same answer.
         return (directory / PENDING).read_bytes()
@@ -250,10 +254,12 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     url = EnrollmentConfig.load(directory).url
     if answer.broker_port and (answer.broker_host or url):
         assign_broker(directory, answer.broker_host or hub_address(url)[0], answer.broker_port)
+    tls_file = directory / TLS_DIRECTORY / "cert.pem"
+    if not tls_file.is_file() or tls_file.read_bytes() != answer.tls_certificate:
+        write_atomic(tls_file, answer.tls_certificate)
     if before is not None and before.encoded_certificate == answer.certificate:
         (directory / PENDING).unlink()
         return before
-    write_atomic(directory / TLS_DIRECTORY / "cert.pem", answer.tls_certificate)
     identity = Identity(
         key=key,
         certificate=certificate,
@@ -264,6 +270,8 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         root=root,
         bundle=bundle,
     )
+    if before is not None and before.issuer_key != identity.issuer_key:
+        before.save(directory, next_issuer=identity.issuer_key)
     identity.save(directory)
     (directory / PENDING).unlink()
     return identity

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.device.enrollment.config import CONFIG_FILE, EnrollmentConfig
+from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.system.logs import make_thread
@@ -134,9 +135,7 @@ class Renewal:
                 return _FIRST
             return self._failed("the service returned the old certificate. Check this machine's clock")
         self._failures = 0
-        _log.info(
-            "certificate renewed until %d, serial %d", identity.certificate.not_after, identity.certificate.serial
-        )
+        _log.info("certificate renewed until %s", format_time(identity.certificate.not_after))
         self._on_renewed(CertificateRenewed(identity))
         return _LOOK
 

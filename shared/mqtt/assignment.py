@@ -11,7 +11,7 @@ from fleetfed.shared import config
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 
-_FILE: Final = "broker.toml"
+ASSIGNMENT_FILE: Final = "broker.toml"
 _HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9A-Fa-f]*:[0-9A-Fa-f:.]+", re.ASCII)
 
 
@@ -24,7 +24,7 @@ def assign_broker(identity: Path, host: str, port: int) -> None:
     # With any other text, the device could neither start nor ask the hub for another address.
     if not _HOST.fullmatch(host):
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the hub assigned the invalid broker host {host!r}")
-    path, content = identity / _FILE, f"host = {json.dumps(host)}\nport = {port}\n".encode()
+    path, content = identity / ASSIGNMENT_FILE, f"host = {json.dumps(host)}\nport = {port}\n".encode()
     if not path.exists() or path.read_bytes() != content:
         write_atomic(path, content)
 
@@ -36,7 +36,7 @@ def read_member_config(path: Path) -> dict[str, Any]:
         ConfigError: The file is missing or is not TOML.
     """
     table = config.read(path)
-    own, assigned = table.get("broker", {}), path.parent / str(table.get("identity", "identity")) / _FILE
+    own, assigned = table.get("broker", {}), path.parent / str(table.get("identity", "identity")) / ASSIGNMENT_FILE
     if isinstance(own, dict) and "host" not in own and assigned.exists():
         table["broker"] = config.read(assigned) | own
     return table

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
@@ -17,6 +18,7 @@ from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import MAX_ANSWER
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.hub import MAX_COMMAND, HubCommand, HubOperation, HubReply
 
 PORT: Final = 8443
@@ -65,8 +67,12 @@ class HubClient:
     via: network.ProxyConfig | None = None
     timeout: float = TIMEOUT
 
-    def request(self, path: str, body: bytes | None = None, *, limit: int = MAX_ANSWER) -> bytes:
+    def request(
+        self, path: str, body: bytes | Callable[[bytes], bytes] | None = None, *, limit: int = MAX_ANSWER
+    ) -> bytes:
         """POST ``body``, or GET if there is none. Return at most ``limit`` + 1 bytes of the response.
+
+        If ``body`` is a function, it makes the body from the TLS certificate of the server, in DER.
 
         Raises:
             ConfigError: The URL or a command's argument is wrong, or the proxy makes no connection.
@@ -79,6 +85,10 @@ class HubClient:
             if self.via is not None and self.via.proxy:
                 with network.connect(host, port, via=self.via, timeout=self.timeout) as tunnel:
                     connection.sock = self.context.wrap_socket(tunnel, server_hostname=host)
+            else:
+                connection.connect()
+            if callable(body):
+                body = body(connection.sock.getpeercert(binary_form=True))
             target = urlsplit(self.url).path.rstrip("/") + path
             connection.request("GET" if body is None else "POST", target, body)
             response = connection.getresponse()
@@ -102,8 +112,15 @@ class HubClient:
 
     def ask(self, operation: HubOperation, key: SigningKey, certificate: bytes = b"") -> HubReply:
         """Sign and send a command. The errors are those of `request`."""
-        sealed = COMMAND.close(HubCommand(operation=operation, certificate=certificate), key)
-        return codec.decode(HubReply, self.request("/v1/command", sealed, limit=MAX_COMMAND), limit=MAX_COMMAND)
+        # The service does not wait for a passphrase.
+        key.unlock()
+
+        def seal(server: bytes) -> bytes:
+            return COMMAND.close(
+                HubCommand(operation=operation, addressee=digest(server), certificate=certificate), key
+            )
+
+        return codec.decode(HubReply, self.request("/v1/command", seal, limit=MAX_COMMAND), limit=MAX_COMMAND)
 
     def _rejection(self, status: int, body: bytes) -> FleetFedError:
         try:

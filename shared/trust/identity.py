@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from fleetfed.shared import toml_text
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -29,6 +30,7 @@ from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import REPAIR, SigningKey, unreadable
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire.envelope import key_id
 
 FLEET_FILE: Final = "fleet.toml"
 KEY_FILE: Final = "signing.key"
@@ -75,7 +77,7 @@ class Identity:
             fleet = tomllib.loads((directory / FLEET_FILE).read_text("utf-8-sig"))
             encoded = (directory / CERTIFICATE_FILE).read_bytes()
             authority = bytes.fromhex(fleet["authority"])
-            issuer = bytes.fromhex(fleet.get("issuer", ""))
+            issuer = issuer_of(encoded, fleet)
             spent = int(fleet.get("spent", 0))
         except OSError as error:
             raise unreadable(Path(error.filename), error) from error
@@ -108,8 +110,13 @@ class Identity:
             bundle=_read_trust(directory / TRUST_DIRECTORY / BUNDLE_FILE),
         )
 
-    def save(self, directory: Path) -> None:
-        """Write the identity directory, except its TLS files."""
+    def save(self, directory: Path, *, next_issuer: bytes = b"") -> None:
+        """Write the identity directory, except its TLS files.
+
+        Args:
+            directory: made where it is missing.
+            next_issuer: the key of a new hub. Saved before its certificate, it makes a power cut in between harmless.
+        """
         certificate = self.certificate
         self.key.save(directory / KEY_FILE)
         write_atomic(directory / CERTIFICATE_FILE, self.encoded_certificate)
@@ -122,6 +129,8 @@ class Identity:
         }
         if self.issuer_key:
             table["issuer"] = self.issuer_key.hex()
+        if next_issuer:
+            table["next_issuer"] = next_issuer.hex()
         if self.spent:
             table["spent"] = self.spent
         if self.root:
@@ -149,6 +158,19 @@ class Identity:
     def verifier(self) -> Verifier:
         """Return a verifier that trusts this identity's authority. It rejects all plans until it has metadata."""
         return Verifier(self.certificate.fleet, self.authority_key, task=self.task)
+
+
+def issuer_of(certificate: bytes, fleet: dict[str, Any]) -> bytes:
+    """Return the hub's key that the table of ``fleet.toml`` has for a certificate; empty for the authority's own.
+
+    Raises:
+        ValueError, TypeError: a key is not in hex.
+    """
+    upcoming = bytes.fromhex(fleet.get("next_issuer", ""))
+    with suppress(RemoteProtocolError):
+        if upcoming and certificates.issuer(certificate) == key_id(upcoming):
+            return upcoming
+    return bytes.fromhex(fleet.get("issuer", ""))
 
 
 def _read_trust(path: Path) -> bytes:

@@ -136,6 +136,7 @@ class Verifier:
         self._cache = cache
         self._revocations = Revocations(version=1)
         self._revoked = RevokedSerials()
+        self._revoked_devices: frozenset[str] = frozenset()
         self._have_list = False
         self.policy = Policy()
         self._trust: Trust | None = None
@@ -180,6 +181,10 @@ class Verifier:
         """Return whether the current list revokes the certificate with this serial number."""
         return serial in self._revoked
 
+    def is_device_revoked(self, name: str, serial: int) -> bool:
+        """Return whether the current list revokes an enrolled device, by its ID or by this serial number."""
+        return name in self._revoked_devices or serial in self._revoked
+
     def snapshot(self) -> Verifier:
         """Return a copy for another thread or process. It can be pickled, and later changes do not affect it."""
         other = copy.copy(self)
@@ -212,6 +217,7 @@ class Verifier:
                 return False
         self._revocations = revocations
         self._revoked = RevokedSerials(revocations.serials)
+        self._revoked_devices = frozenset(revocations.devices)
         self._have_list = True
         for follower in self.followers:
             follower.revoke(revocations)
@@ -279,7 +285,7 @@ class Verifier:
                 f"the certificate of {certificate.id} is valid from {valid}, but this machine's clock reads "
                 f"{format_time(own)}",
             )
-        if certificate.serial in self._revoked:
+        if certificate.serial in self._revoked or (certificate.admission and certificate.id in self._revoked_devices):
             raise RemoteProtocolError(RejectReason.REVOKED, f"{certificate.id} is revoked")
         return certificate
 

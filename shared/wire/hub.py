@@ -13,6 +13,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
+from fleetfed.shared.wire.fields import Bytes32
 from fleetfed.shared.wire.limits import MAX_REVOKED, MIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
@@ -92,9 +93,15 @@ HubOperation = InviteDevices | ListEnrollments | FindDevices | LockOut | Unlock 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubCommand:
-    """An operation, with the certificate of the operator who signs it."""
+    """An operation for one hub.
+
+    Attributes:
+        addressee: The `digest` of the hub's TLS certificate, in DER. A stolen hub cannot replay it at its successor.
+        certificate: That of the operator who signs it.
+    """
 
     operation: HubOperation
+    addressee: Bytes32
     certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE)] = b""
 
 
@@ -137,7 +144,7 @@ class HubReply:
 
     Attributes:
         invitations, devices: Those that the command created or listed.
-        admitted: The devices that the command found or changed.
+        admitted: The devices that the command found.
         files: A broker's files, by name.
     """
 

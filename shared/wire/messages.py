@@ -847,11 +847,13 @@ class Revocations:
     Attributes:
         serials: a multiple of 2^32 stands for an invitation and all its devices.
         for_devices: those of ``serials`` that are not known to be devices'; the short list has these alone.
+        devices: ids of enrolled devices that may have a serial number which the hub withholds.
     """
 
     version: Positive
     serials: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
     for_devices: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
+    devices: Annotated[tuple[Id, ...], Length(0, limits.MAX_REVOKED)] = field(default=(), metadata=SPARSE)
 
 
 # --- Control ---------------------------------------------------------------------------------------------------------

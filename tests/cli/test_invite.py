@@ -8,6 +8,7 @@ import pytest
 from fleetfed_testing.command_line import call
 from fleetfed_testing.joined_hub import JoinedHub
 
+from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
@@ -136,7 +137,7 @@ def test_invitation_is_canceled_alone_or_revoked_with_its_devices_wherever_they_
     hub.run(f"revoke {leaked['label']} --with-devices", 1)
     assert {row["id"] for row in hub.run("members")["members"] if row["revoked"]} == {moved, stayed}
     assert f"user {moved}\ntopic deny" in acl(hub)
-    assert "not enrolled" in hub.fails(f"revoke i-1{leaked['label'][3:-2]}zz --with-devices")
+    assert "needs the label" in hub.fails(f"revoke i-1{leaked['label'][3:-2]}zz --with-devices")
 
 
 def test_line_of_a_device_is_short_enough_to_paste(hub: JoinedHub) -> None:
@@ -152,3 +153,22 @@ def test_device_pins_the_owners_latest_root_and_a_new_hub_gets_the_moves(hub: Jo
     hub.run("invite hub --hub localhost --out next.invitation")
     hub.run("join next.invitation --dir next")
     assert read_moves(Path("next/enroller/authority"))["d-1"].device.site == "north"
+
+
+def test_device_that_the_hub_does_not_list_is_revoked_only_with_unlisted(hub: JoinedHub) -> None:
+    assert "add --unlisted" in hub.fails("revoke d-lost")
+    assert "neither a member" in hub.fails("revoke nobody --unlisted")
+    hub.run("revoke d-lost --unlisted", 1)
+    assert hub.enroller.decisions.read().verifier.revocations.devices == ("d-lost",)
+
+
+def test_second_replacement_of_the_hub_keeps_the_ports_and_names_the_live_identities(
+    hub: JoinedHub, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hub.run("invite hub --hub localhost --out second")
+    hub.run("revoke enroller broker", 1)
+    assert "enroller was already revoked" in hub.fails("revoke enroller broker", 1)
+    run(["invite", "hub", "--hub", "localhost", "--out", "third"])
+    printed = capsys.readouterr().out
+    assert "fleetfed revoke enroller-2 broker-2`" in printed
+    assert f"https://localhost:{hub.enroller.settings.port}" in printed

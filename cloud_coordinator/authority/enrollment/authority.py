@@ -83,3 +83,4 @@ def import_files(enroller: Enroller, found: Mapping[str, bytes]) -> None:
         )
     for name, data in found.items():
         write_atomic(enroller.settings.authority / name, data)
+    enroller.store_moves()

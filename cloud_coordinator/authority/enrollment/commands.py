@@ -1,16 +1,14 @@
 """Authorize and execute the commands that operators, the authority and brokers send to the enrollment service.
 
-A command has no nonce. Only the service receives it, over TLS, so nobody else can replay it.
+A command has no nonce. Only the service receives it, over TLS, and no other hub accepts it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, site_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
-from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
+from fleetfed.cloud_coordinator.authority.enrollment.store import Token
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
@@ -46,11 +44,13 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
     who = _operator(enroller, command, now)
     match operation:
         case hub.FindDevices(names=names):
-            return _admissions(enroller.find(names))
+            return hub.HubReply(admitted=tuple(device.admitted for device in enroller.find(names)))
         case hub.LockOut(names=names):
-            return _admissions(enroller.lock_out(names, who=who, now=now))
+            enroller.lock_out(names, who=who, now=now)
+            return hub.HubReply()
         case hub.Unlock(names=names):
-            return _admissions(enroller.unlock(names, who=who, now=now))
+            enroller.unlock(names, who=who, now=now)
+            return hub.HubReply()
         case hub.ListEnrollments():
             devices = (
                 hub.EnrolledRow(
@@ -85,10 +85,6 @@ def _invite(enroller: Enroller, wanted: hub.InviteDevices, now: int) -> hub.HubR
         wanted.grant, lifetime=wanted.lifetime, uses=wanted.uses, spent=wanted.spent, trust=trust, now=now
     )
     return hub.HubReply(invitations=(_row(token, now),))
-
-
-def _admissions(devices: Iterable[Device]) -> hub.HubReply:
-    return hub.HubReply(admitted=tuple(device.admitted for device in devices))
 
 
 def _row(token: Token, now: int) -> hub.InvitationRow:

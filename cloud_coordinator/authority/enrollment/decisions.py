@@ -41,7 +41,7 @@ class Decisions:
         # The file from a restored key directory may have an earlier move, which is revoked.
         if move and move.device.public_key == device.public_key and not self.verifier.is_revoked(move.device.serial):
             device = replace(device, site=move.device.site, serial=move.device.serial, admission=move.device.admission)
-        if self.verifier.is_revoked(device.serial):
+        if self.verifier.is_device_revoked(device.id, device.serial):
             device = replace(device, revoked=self.signed_at)
         return device
 

@@ -37,7 +37,7 @@ from fleetfed.shared.audit.log import AuditEntry, AuditLog
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import admission, certificates, enrollment
-from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
@@ -61,6 +61,9 @@ def create_state(settings: EnrollConfig, *, now: int) -> None:
     state, own = settings.state, Identity.load(settings.identity, role=Role.ENROLLER)
     if (state / "ca.key").exists():
         return
+    # The service can replace this file, and `sudo fleetfed join` runs outside the service's sandbox.
+    if own.key.needs_library:
+        raise ConfigError(f"the key in {settings.identity} is not the invitation's. Stop the service, and join again")
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     EnrollmentStore(state / "enroll.sqlite").close()
     AuditLog(state, own.key, own.encoded_certificate).append(now=now)
@@ -149,6 +152,8 @@ class Enroller:
             if self._store.knows_invitation(grant.number):
                 raise ConfigError(f"the random label {token.label} is already in use. Repeat the command")
             self._store.add(token)
+            # This outlives the token, for `_adopt`.
+            self._store.put_fact(f"invitation {grant.number}", b"")
             self._store.put_fact(f"root {token.trust}", trust[0])
             self._store.put_fact(f"bundle {token.trust}", trust[1])
             self._record(
@@ -296,6 +301,12 @@ class Enroller:
         admitted = admission.claimed_by(certificates.verify(encoded, issuer))
         if admitted.public_key != request.key or not self._is_admitted(admitted):
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this key")
+        # A stolen key of an earlier hub must not bypass the count of an invitation that this registry has kept.
+        is_counted_here = self._store.fact(f"invitation {admitted.serial // SERIALS}") is not None
+        if is_counted_here and issuer != self.identity.key.public:
+            raise RemoteProtocolError(
+                RejectReason.NOT_ENROLLED, "this key did not enroll here; join with an invitation"
+            )
         self._check_unique(admitted, tls_key)
         hardware = enrollment.hardware_hash(admitted.owner, request.body.hardware)
         device = Device(**asdict(admitted), tls_key=tls_key, hardware=hardware, spent_rounds=0, enrolled=now)
@@ -367,13 +378,13 @@ class Enroller:
 
     # --- Lockouts -----------------------------------------------------------------------------------------------------
 
-    def lock_out(self, names: Sequence[str], *, who: str, now: int) -> list[Device]:
-        """Make the brokers and this service reject devices, and cancel invitations. Return the devices.
+    def lock_out(self, names: Sequence[str], *, who: str, now: int) -> None:
+        """Make the brokers and this service reject devices, and cancel invitations.
 
         Rounds are not affected: only the authority revokes a device.
 
         Args:
-            names: ids or serial numbers of devices, and labels of invitations.
+            names: ids of devices, and labels of invitations.
             who: the operator, for the audit log.
             now: unix milliseconds.
 
@@ -391,10 +402,9 @@ class Enroller:
             for label, number in known.items():
                 self._store.revoke_token(number, now)
                 self._record(who, "token.revoke", now, token=label)
-        return devices
 
-    def unlock(self, names: Sequence[str], *, who: str, now: int) -> list[Device]:
-        """Undo `lock_out` for devices, and return them.
+    def unlock(self, names: Sequence[str], *, who: str, now: int) -> None:
+        """Undo `lock_out` for devices.
 
         Raises:
             ConfigError: a name is unknown, or the authority has revoked the device. Nothing has changed.
@@ -408,23 +418,20 @@ class Enroller:
                 if each.locked_out:
                     self._store.lock_out(each.id, 0)
                     self._record(who, "device.unlock", now, id=each.id, owner=each.owner, site=each.site)
-        return devices
 
     def find(self, names: Sequence[str]) -> list[Device]:
-        """Return the devices with these ids or serial numbers; raise `ConfigError` if one is unknown."""
+        """Return the devices with these ids; raise `ConfigError` if one is unknown."""
         with self._lock:
             return self._named(names)
 
     def _named(self, names: Sequence[str]) -> list[Device]:
         decisions, found = self.decisions.read(), []
         for name in names:
-            # A larger number would overflow SQLite's integers.
-            is_serial = name.isdecimal() and len(name) < 20 and int(name) < 2**63
-            device = self._store.device(serial=int(name)) if is_serial else self._store.device(id=name)
+            device = self._store.device(id=name)
+            if device is None and name.startswith("i-"):
+                raise ConfigError(f"{name} is neither a device nor an open invitation; see `fleetfed invite list`")
             if device is None:
-                raise ConfigError(
-                    f"{name} is not enrolled at the hub; see `fleetfed members`. Other members need the key directory"
-                )
+                raise ConfigError(f"{name} is not enrolled at the hub; see `fleetfed members`")
             found.append(decisions.apply(device))
         return found
 
@@ -454,6 +461,15 @@ class Enroller:
             latest = {each.device: each for each in self._store.certificates()}
             devices = map(self.decisions.read().apply, self._store.devices())
             return [(device, latest[device.id]) for device in devices]
+
+    def store_moves(self) -> None:
+        """Copy the authority's moves into the registry, so that files from a restored key directory lose none."""
+        with self._writing():
+            decisions = self.decisions.read()
+            for name in decisions.moves:
+                device = self._store.device(id=name)
+                if device is not None and (moved := decisions.apply(device)).serial != device.serial:
+                    self._store.update_admission(moved)
 
     def tidy(self, *, now: int) -> None:
         """Delete answers, tokens and certificates that no device can need any more."""

@@ -26,6 +26,8 @@ from typing import Any, Final
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
@@ -45,6 +47,7 @@ from fleetfed.shared.trust.enrollment import COMMAND
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.hub import MAX_COMMAND, ImportAuthority, LockOut, Unlock
 
 _log = logging.getLogger(__name__)
@@ -94,6 +97,8 @@ class EnrollService(Service):
         self._files_version = secrets.token_hex(8)
         self._one_command = asyncio.Lock()
         self._context = server_context(settings)
+        own = x509.load_pem_x509_certificate((settings.identity / TLS_DIRECTORY / "cert.pem").read_bytes())
+        self._addressee = digest(own.public_bytes(Encoding.DER))
         self._server: web.Server | None = None
         self.listener: Listener | None = None
 
@@ -152,6 +157,10 @@ class EnrollService(Service):
     async def _command(self, body: bytes) -> bytes:
         try:
             command = await asyncio.to_thread(COMMAND.open, body)
+            if command.body.addressee != self._addressee:
+                raise RemoteProtocolError(
+                    RejectReason.REPLAYED, "the command is for another hub. A proxy must pass TLS through unchanged"
+                )
             async with self._one_command:
                 reply = await asyncio.to_thread(execute, self.enroller, command, now=self._clock())
         except RemoteProtocolError as error:

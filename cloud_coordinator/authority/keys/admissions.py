@@ -99,7 +99,7 @@ def check_reported(keyring: Keyring, names: Sequence[str], reported: Sequence[Ad
     ):
         raise ConfigError(
             f"the hub's record of {', '.join(names)} does not match the authority's signatures. Nothing has changed. "
-            "The hub may be compromised: see docs/how-to/enrollment.md"
+            "The hub may be stolen: see docs/how-to/enrollment.md"
         )
 
 
@@ -131,14 +131,14 @@ def move(
     site = _known_site(keyring, site)
     with lock_file(keyring.directory / ".moves.lock", wait=True):
         keyring.revoke([], now=now, active=active)
-        moves, revoked = read_moves(keyring.directory), keyring.revoked()
+        moves, verifier = read_moves(keyring.directory), keyring.verifier()
         abouts = []
         for reported in devices:
             last = moves.get(reported.id, Move(device=reported, former=()))
             # A hub may report an earlier site, and a restored key directory may lack the last move.
             known = (last.device.serial, *last.former)
             current = last.device if reported.serial in known else reported
-            if current.serial in revoked:
+            if verifier.is_device_revoked(current.id, current.serial):
                 raise ConfigError(f"{current.id} is revoked, so it cannot move. Invite it again")
             if current.site != site:
                 former = tuple(sorted({*known, current.serial}))
@@ -184,3 +184,5 @@ def _check_names(keyring: Keyring, owner: str, device: str) -> None:
         raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_PREFIX!r}")
     if any(each.id == device and not each.revoked for each in keyring.members):
         raise ConfigError(f"{device} already has an identity from the authority. Choose another ID")
+    if device in keyring.verifier().revocations.devices:
+        raise ConfigError(f"{device} is revoked, and IDs are never reused. Choose another ID")

@@ -45,11 +45,12 @@ from fleetfed.shared.trust.identity import CERTIFICATE_FILE, TLS_DIRECTORY, Iden
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
-from fleetfed.shared.trust.verifier import Authority
+from fleetfed.shared.trust.verifier import Authority, Verifier
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.admission import MAX_INVITATION
 from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
-from fleetfed.shared.wire.limits import MAX_REVOKED
+from fleetfed.shared.wire.limits import MAX_PLAN, MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
@@ -434,7 +435,7 @@ class Keyring:
         return found
 
     def revoke(
-        self, names: Sequence[str], *, now: int, active: Revocations | None = None
+        self, names: Sequence[str], *, now: int, active: Revocations | None = None, devices: Sequence[str] = ()
     ) -> tuple[IssuedIdentity, ...]:
         """Revoke certificates in the registry, the signed list (`revocations`) and the TLS revocation lists.
 
@@ -444,6 +445,7 @@ class Keyring:
             now: unix milliseconds.
             active: the authority's list that the fleet uses now. Its entries are kept, because this directory may have
                 been restored from a backup.
+            devices: ids of enrolled devices, which are revoked under any serial number.
 
         Raises:
             ConfigError: a name is unknown, or the list is full.
@@ -470,11 +472,10 @@ class Keyring:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
                 chosen.update(member.serial for member in known if not member.revoked)
             changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
-            if chosen:
+            if chosen or devices:
                 self._write(changed)
-                self._revocation_lists(
-                    changed, authorities, now=now, active=active, more=[each for each in chosen if each >= SERIALS]
-                )
+                more = [each for each in chosen if each >= SERIALS]
+                self._revocation_lists(changed, authorities, now=now, active=active, more=more, more_devices=devices)
         return tuple(member for member in changed if member.serial in chosen)
 
     def revocations(self) -> bytes | None:
@@ -484,10 +485,12 @@ class Keyring:
         except FileNotFoundError:
             return None
 
-    def revoked(self) -> RevokedSerials:
-        """Return the serial numbers that the current list revokes. The errors are those of `revoke`."""
-        listed = self._listed()
-        return RevokedSerials(listed.serials if listed else ())
+    def verifier(self) -> Verifier:
+        """Return a verifier with the current revocation list; raise `StorageError` if that is corrupt."""
+        verifier = Verifier(self.fleet, self.authority_key)
+        if (listed := self._listed()) is not None:
+            verifier.revoke(listed)
+        return verifier
 
     def _listed(self) -> Revocations | None:
         """Return the signed list on disk."""
@@ -508,6 +511,7 @@ class Keyring:
         now: int,
         active: Revocations | None,
         more: Sequence[int] = (),
+        more_devices: Sequence[str] = (),
     ) -> None:
         """Bring both lists in line with the registry; a new list is signed only if its content changes."""
         void = [member for member in members if member.revoked]
@@ -527,22 +531,27 @@ class Keyring:
         invitations = {serial for serial in listed if serial >= SERIALS and not serial % SERIALS}
         covered = RevokedSerials(invitations)
         serials = tuple(sorted(own | invitations | {serial for serial in listed if serial not in covered}))
-        if len(serials) > MAX_REVOKED:
-            raise ConfigError(
-                f"{len(serials)} serial numbers are revoked, but a revocation list holds at most {MAX_REVOKED}. "
-                "Revoke whole invitations with `fleetfed revoke --with-devices`"
-            )
+        enrolled = tuple(sorted({name for each in known for name in each.devices}.union(more_devices)))
         # Invitations admit devices alone. A serial number that this registry has lost may be a gateway's.
         devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
         needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
         latest = max(known, key=lambda each: each.version, default=Revocations(version=1))
-        if not void and not listed:
+        if not void and not listed and not enrolled:
             return
-        if latest == self._listed() and (latest.serials, latest.for_devices) == (serials, needed):
+        if latest == self._listed() and (latest.serials, latest.for_devices, latest.devices) == (
+            serials,
+            needed,
+            enrolled,
+        ):
             return
         # Members ignore a list whose version they know, so the version must be above every published one.
         version = latest.version + 1 if known else 1
-        body = Revocations(version=version, serials=serials, for_devices=needed)
+        body = Revocations(version=version, serials=serials, for_devices=needed, devices=enrolled)
+        if len(serials) + len(enrolled) > MAX_REVOKED or len(codec.encode(body)) > MAX_PLAN:
+            raise ConfigError(
+                f"the revocation list would have {len(serials) + len(enrolled)} entries, which do not fit into one "
+                "message. Revoke whole invitations with `fleetfed revoke --with-devices`"
+            )
         message = self._signer().sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body))
         write_atomic(self.directory / "revocations.bin", message.encode())
 

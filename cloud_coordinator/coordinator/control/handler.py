@@ -120,14 +120,17 @@ class CommandHandler:
 
     async def _change(self, call: Call, command: Change[Any]) -> None:
         request, apply = call.request, await self.dispatcher.prepare(command, call.operator)
-        revoked_before = self.context.verifier.revocations.serials
+        revoked_before = self.context.verifier.revocations
         with self.context.outbox.transaction():
             response = self._success(call, apply())
             self._store(call, response)
-            revoked = self.context.verifier.revocations.serials
+            revoked = self.context.verifier.revocations
             if revoked is not revoked_before:
-                # A reader of the log needs the added serial numbers, not the signed list.
-                request = replace(request, arguments={"revoked": sorted({*revoked} - {*revoked_before})})
+                # A reader of the log needs the added entries, not the signed list.
+                added: dict[str, Any] = {"revoked": sorted({*revoked.serials} - {*revoked_before.serials})}
+                if devices := sorted({*revoked.devices} - {*revoked_before.devices}):
+                    added["devices"] = devices
+                request = replace(request, arguments=added)
             self._log(call, request)
         self.shared.refresh_tasks()
         _log.info("%s: %s", call.operator, request.command)

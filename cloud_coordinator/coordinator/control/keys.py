@@ -90,7 +90,7 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> Revocat
             "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed revoke`."
         ) from error
     current = verifier.revocations
-    differs = verifier.has_list and set(revocations.serials) != set(current.serials)
+    differs = verifier.has_list and {*revocations.serials, *revocations.devices} != {*current.serials, *current.devices}
     if revocations.version < current.version or (revocations.version == current.version and differs):
         raise CommandError(
             "older_list",

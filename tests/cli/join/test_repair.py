@@ -65,3 +65,12 @@ def test_a_damaged_device_is_told_to_replace_its_identity_and_a_lost_record_come
     assert "--replace" in hub.fails(join)
     hub.run("revoke d-1", 1)
     hub.run(f"join {hub.invite()} --dir d --replace")
+
+
+@pytest.mark.parametrize("name", ["broker.toml", "tls/ca.pem", "tls/cert.pem", "trust/root.json"])
+def test_a_device_gets_a_lost_public_file_back_without_an_invitation(hub: JoinedHub, name: str) -> None:
+    hub.run(f"join {hub.invite()} --dir d")
+    before = contents("d")
+    Path("d/device/identity", name).unlink()
+    assert hub.run("join --dir d")["changed"]
+    assert contents("d") == before

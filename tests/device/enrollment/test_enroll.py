@@ -19,16 +19,19 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 
 
-def test_keys_are_generated_once_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
+def test_keys_are_generated_once_per_invitation_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
     directory = enrollment.path / "d1"
-    enrollment.request("d1", enrollment.token())
+    token = enrollment.token()
+    enrollment.request("d1", token)
     before = (directory / "signing.key").read_bytes(), (directory / "tls" / "key.pem").read_bytes()
-    request = enrollment.request("d1", enrollment.token())
+    request = enrollment.request("d1", token, hardware="renamed")
     assert before == ((directory / "signing.key").read_bytes(), (directory / "tls" / "key.pem").read_bytes())
     for path in (directory / "signing.key", directory / "tls" / "key.pem", directory / enroll.PENDING):
         assert path.stat().st_mode & 0o077 == 0
     assert before[0] not in request
     assert csr.seed_of(before[1]) not in request
+    enrollment.request("d1", enrollment.token())
+    assert (directory / "signing.key").read_bytes() != before[0]
 
 
 def test_accepting_a_response_can_be_retried_after_a_crash_at_any_write(
@@ -110,7 +113,9 @@ def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enr
 
 @pytest.mark.parametrize("seal", [False, True])
 def test_planted_key_file_makes_enrollment_load_no_library(enrollment: EnrollmentHarness, seal: bool) -> None:
+    token = enrollment.token()
+    enrollment.request("d1", token)
     planted = f"fleetfed-key pkcs11 {bytes(32).hex()}\npkcs11:object=a?module-path=/var/lib/evil.so\n"
     write_atomic(enrollment.path / "d1" / "signing.key", planted.encode(), mode=0o600)
     with pytest.raises(ConfigError, match="generates its own key"):
-        enroll.first_request(enrollment.path / "d1", enrollment.token(), config=EnrollmentConfig(), now=NOW, seal=seal)
+        enroll.first_request(enrollment.path / "d1", token, config=EnrollmentConfig(), now=NOW, seal=seal)

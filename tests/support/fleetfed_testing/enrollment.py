@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
+from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, public_files
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig, EnrollmentLimits, load
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller, create_state
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
@@ -118,7 +118,8 @@ class EnrollmentHarness:
     def revoke(self, names: list[str], *, now: int = NOW) -> bytes:
         """Revoke devices as the authority, update the service, and return the signed list."""
         devices = [each.admitted for each in self.enroller.find(names)]
-        self.keyring.revoke([str(serial) for serial in admissions.serials_of(self.keyring, devices)], now=now)
+        serials = [str(serial) for serial in admissions.serials_of(self.keyring, devices)]
+        self.keyring.revoke(serials, now=now, devices=names)
         self.import_authority()
         return self.keyring.revocations() or b""
 
@@ -142,7 +143,7 @@ class EnrollmentHarness:
 
     def import_authority(self) -> None:
         """Update the service's copy of the authority's files."""
-        import_authority(self.keyring, self.directory)
+        import_files(self.enroller, public_files(self.keyring))
 
     def request(self, name: str, token: str, *, hardware: str = "", now: int = NOW, url: str = "") -> bytes:
         """Return the first request of a device; its keys are in the directory ``name``."""

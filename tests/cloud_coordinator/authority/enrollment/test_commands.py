@@ -19,7 +19,7 @@ from fleetfed.shared.wire import hub
 
 
 def send(enrollment: EnrollmentHarness, operation: hub.HubOperation, key: SigningKey, certificate: bytes = b"") -> None:
-    sealed = COMMAND.close(hub.HubCommand(operation=operation, certificate=certificate), key)
+    sealed = COMMAND.close(hub.HubCommand(operation=operation, addressee=bytes(32), certificate=certificate), key)
     execute(enrollment.enroller, COMMAND.open(sealed), now=NOW)
 
 

@@ -1,22 +1,29 @@
-"""A stolen hub can deny service, but it misleads neither the authority nor a device beyond its replacement."""
+"""Covers a stolen hub: it can deny service, but misleads neither authority nor device beyond its replacement."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import asyncio
+import ssl
+from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
-from fleetfed_testing.enrollment import NOW, EnrollmentHarness, invitation_key, sealed
+from fleetfed_testing.enrollment import NOW, EnrollmentHarness, invitation_key, sealed, serving
 
+from fleetfed.cloud_coordinator.authority.enrollment.enroller import create_state
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.device.enrollment import enroll
+from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.node.hub_client import HubClient
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates
 from fleetfed.shared.trust.certificates import Certificate
-from fleetfed.shared.trust.enrollment import ANSWER
+from fleetfed.shared.trust.enrollment import ANSWER, Seal
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import SPENT_ALL, Purpose
+from fleetfed.shared.wire.hub import ImportAuthority
 
 URL = "https://localhost"
 
@@ -127,4 +134,85 @@ def test_hub_that_reports_a_devices_former_site_neither_saves_it_from_revocation
     second = enrollment.renew("d1", now=NOW).certificate
     assert second.serial in admissions.serials_of(enrollment.keyring, [first])
     admissions.move(enrollment.keyring, [first], "north", now=NOW)
-    assert second.serial in enrollment.keyring.revoked()
+    assert enrollment.keyring.verifier().is_revoked(second.serial)
+
+
+def test_device_that_is_revoked_by_id_stays_out_under_an_admission_that_the_hub_withheld(
+    enrollment: EnrollmentHarness,
+) -> None:
+    device = enrollment.enroll("d1", url=URL, device="d-7")
+    enrollment.keyring.revoke([], now=NOW, devices=["d-7"])
+    with pytest.raises(RemoteProtocolError, match="d-7 is revoked"):
+        enrollment.verifier().certificate(device.encoded_certificate, now=NOW)
+    enrollment.replace_hub()
+    assert enrollment.rejection(enroll.renewal_request(enrollment.path / "d1", now=NOW)) is RejectReason.REVOKED
+    with pytest.raises(ConfigError, match="never reused"):
+        enrollment.token(device="d-7")
+
+
+def test_stolen_key_cannot_vouch_for_a_device_of_an_invitation_from_after_the_replacement(
+    enrollment: EnrollmentHarness,
+) -> None:
+    stolen, false = enrollment.enroller.identity.key, SigningKey.generate()
+    enrollment.replace_hub()
+    invitation = enrollment.new_token()
+    real = enrollment.enroll("d1", token=invitation.text).certificate
+    enrollment.enroller.tidy(now=NOW + 100 * DAY)
+    endorsement = admission.endorse(invitation_key(invitation.text), false.public)
+    forged = replace(real, **asdict(admission.admit(invitation.token.grant, false.public, endorsement)))
+    request = sealed(false, "", purpose=Purpose.RENEW, certificate=certificates.issue(forged, stolen))
+    assert enrollment.rejection(request) is RejectReason.NOT_ENROLLED
+
+
+async def test_command_for_one_hub_is_rejected_by_its_successor(
+    enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, seen = ssl.create_default_context(cafile=enrollment.ca), list[bytes]()
+    close = Seal.close
+
+    def record(*arguments: Any) -> bytes:
+        seen.append(close(*arguments))
+        return seen[-1]
+
+    monkeypatch.setattr(Seal, "close", record)
+    command = ImportAuthority(files={"note": b""})
+    async with serving(enrollment) as (_, url):
+        await asyncio.to_thread(HubClient(url, context).ask, command, enrollment.keyring.signing_key)
+    enrollment.replace_hub()
+    async with serving(enrollment) as (_, url):
+        with pytest.raises(RemoteProtocolError) as caught:
+            await asyncio.to_thread(HubClient(url, context).request, "/v1/command", seen[0])
+    assert caught.value.reason is RejectReason.REPLAYED
+
+
+def test_power_cut_at_any_write_of_the_first_renewal_at_a_new_hub_leaves_a_usable_identity(
+    enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = enrollment.enroll("d1", url=URL).certificate.id
+    enrollment.replace_hub()
+
+    def write_and_load(*arguments: Any, **options: Any) -> None:
+        write_atomic(*arguments, **options)
+        assert Identity.load(enrollment.path / "d1").certificate.id == name
+
+    monkeypatch.setattr("fleetfed.shared.trust.identity.write_atomic", write_and_load)
+    assert enrollment.renew("d1", now=NOW).issuer_key == enrollment.enroller.identity.key.public
+
+
+def test_files_from_a_restored_key_directory_do_not_strand_a_moved_device(enrollment: EnrollmentHarness) -> None:
+    first, second = (enrollment.enroll(name, url=URL).certificate.id for name in ("d1", "d2"))
+    enrollment.move(first, "south")
+    backup = (enrollment.keyring.directory / admissions.MOVES).read_bytes()
+    enrollment.move(second, "south")
+    (enrollment.keyring.directory / admissions.MOVES).write_bytes(backup)
+    enrollment.import_authority()
+    assert enrollment.renew("d2", now=NOW).certificate.site == "south"
+
+
+def test_planted_key_file_makes_the_hubs_installation_load_no_library(enrollment: EnrollmentHarness) -> None:
+    public = enrollment.enroller.identity.key.public.hex()
+    planted = f"fleetfed-key pkcs11 {public}\npkcs11:object=a?module-path=/var/lib/evil.so\n"
+    write_atomic(enrollment.settings.identity / "signing.key", planted.encode(), mode=0o600)
+    (enrollment.settings.state / "ca.key").unlink()
+    with pytest.raises(ConfigError, match="not the invitation's"):
+        create_state(enrollment.settings, now=NOW)
