@@ -88,7 +88,7 @@ class HubClient:
             else:
                 connection.connect()
             if callable(body):
-                body = body(connection.sock.getpeercert(binary_form=True))
+                body = body(connection.sock.getpeercert(binary_form=True) or b"")
             target = urlsplit(self.url).path.rstrip("/") + path
             connection.request("GET" if body is None else "POST", target, body)
             response = connection.getresponse()
