@@ -71,3 +71,10 @@ def test_planner_warns_about_weak_privacy_settings() -> None:
         PlannedFleet(devices=10, cohort=11, rounds=1, parameters=10)
     assert PlannedFleet(devices=100, cohort=100, rounds=30, parameters=10).usual_participations() == 30
     assert 10 < FLEET.usual_participations() < 20
+
+
+@pytest.mark.parametrize(("devices", "cohort", "warns"), [(50, 50, True), (500, 500, False), (5000, 500, False)])
+def test_plan_warns_if_the_fleet_is_too_small_for_the_noise(devices: int, cohort: int, warns: bool) -> None:
+    fleet = PlannedFleet(devices=devices, cohort=cohort, rounds=50, parameters=6090)
+    found = planner.plan(GatewayNoise(participations=fleet.usual_participations()), fleet)
+    assert any("ruin training" in each for each in found["warnings"]) == warns
