@@ -32,6 +32,9 @@ Set up the coordinator on another host:
 Delete both files, because they contain private keys. Then add devices, and train:
 {export}  fleetfed invite device --count {cohort}
   fleetfed round start"""
+_NO_VALIDATION = """
+This fleet has no validation set (--validation). The devices' scores keep a collapsed model from being released.
+Only a validation set protects releases from an attacker, or under differential privacy."""
 
 
 @click.command(epilog=output.example("fleetfed init acme --hub hub.example.org --model digits"))
@@ -102,3 +105,5 @@ def init(
             cohort=key_settings["minimum_cohort"],
         )
     )
+    if validation is None:
+        print(_NO_VALIDATION)

@@ -19,8 +19,8 @@ def release() -> None:
     """Control which model version applications use.
 
     Devices train on every version, but a version is released to applications only if it is no worse than earlier
-    releases. With secure aggregation, this check needs a validation set or at least three sums. Otherwise, only each
-    device's local check applies.
+    releases. With secure aggregation, this check needs a validation set or at least three sums. Otherwise, only a
+    version whose score has collapsed is held back.
     """
 
 
@@ -81,6 +81,8 @@ def rollback(reason: str, config: Path, timeout: float, as_json: bool) -> None:
 
     Devices switch to that release even if they held it back before. Training continues from the latest version. To roll
     back training too, use `fleetfed model rollback`.
+
+    An untrained or collapsed release is rejected. To use it anyway, name it with `fleetfed release promote`.
     """
     _show(ask(config, commands.RollBackRelease(reason=reason), timeout=timeout), as_json)
 

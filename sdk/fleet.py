@@ -234,6 +234,8 @@ async def _follow(
     """Start rounds, and return their rows after the last one."""
     started = await client.ask(commands.StartRounds(settings=table))
     seen, history, pausing = started.round - (started.state == "collecting"), [], False
+    for warning in started.warnings:
+        show(warning)
     if told := "; ".join(cohort_warnings(started.below_cohort)):
         show(told)
     while True:

@@ -206,8 +206,8 @@ class CurrentModel:
             self._seen = stamp
         if self._loaded is None:
             raise ConfigError(
-                f"{self._directory} has no model yet. After connecting, the device saves the model in the `release` "
-                "subdirectory of its state directory"
+                f"{self._directory} has no model yet. The device saves each release in the `release` subdirectory of "
+                "its state directory. An untrained model is not released: see `fleetfed release list`"
             )
         return self._loaded
 

@@ -132,13 +132,13 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
 
     Args:
         config: identity and broker.
-        released: whether to download the current release instead, if there is one.
+        released: whether to download the current release instead.
         timeout: seconds to wait for a chunk while the link is idle.
 
     Raises:
         ConfigError: the operator's configuration or identity is invalid.
         NoAnswerError: the broker cannot be reached, or has no model.
-        CommandFailedError: the broker's model is not the one that the coordinator signed.
+        CommandFailedError: the broker's model is not the one that the coordinator signed, or no version is released.
     """
     identity = config.load_identity()
     topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
@@ -210,7 +210,10 @@ async def _assemble(
         encoded_card, data = await blob(release.card), await blob(release.file)
         return FetchedModel(version=release.version, card=encoded_card, data=data, latest=latest)
     if released:
-        raise CommandFailedError("no version is released. See `fleetfed release list`, or use --latest.")
+        raise CommandFailedError(
+            "no version is released yet. Train the model with `fleetfed round start`, or use --latest to export "
+            f"version {manifest.version}, which may be untrained."
+        )
     encoded_card = await blob(manifest.card)
     card = ModelCard.decode(encoded_card)
     data = await blob(manifest.full)

@@ -13,6 +13,8 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import BelowPolicyError
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan
 
+RUINED: Final = "the sum ruined the version"
+"""The start of the reason of a round whose version was discarded."""
 _PAUSE_AFTER: Final = 10
 """Number of rounds in a row that are aborted for lasting reasons before rounds pause."""
 

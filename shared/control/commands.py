@@ -94,7 +94,7 @@ class Change(Operation[R]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class StartRounds(Change[replies.RunSummary]):
+class StartRounds(Change[replies.RunStarted]):
     """Start rounds. The settings override those in the coordinator's ``[rounds]`` table."""
 
     command = Command.ROUND_START

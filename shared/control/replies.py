@@ -185,6 +185,13 @@ class RunSummary(Reply):
 
 
 @dataclass(frozen=True, kw_only=True)
+class RunStarted(RunSummary):
+    """The progress of a new run, and warnings about settings that cannot take effect."""
+
+    warnings: tuple[str, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class EvaluationStarted(RunSummary):
     """The progress of the current run, and the number of the round that will evaluate the model."""
 

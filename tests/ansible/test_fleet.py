@@ -168,6 +168,7 @@ def test_site_replaces_a_gateways_keys_and_applies_a_new_policy_task_and_passwor
     assert members(bed) & {"g-north", "g-north-2"} == {"g-north-2"}
     assert_no_member_keys(bed)
     assert "password" not in bed.shell(HUB, "ls /etc/fleetfed")
+    bed.fleetfed("release", "promote", "1", "--task", "b", "--timeout", "60")
     bed.wait(HUB, "test -f /var/lib/fleetfed/tasks/b/release/model.json")
     assert_trains(bed, 3, "plain")
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.command_line import call
+from fleetfed_testing.containers import DIGITS
 from fleetfed_testing.joined_hub import JoinedHub
 
 from fleetfed.cli.app import run
@@ -31,6 +32,15 @@ def test_init_with_a_mistake_creates_nothing(tmp_path: Path, capsys: pytest.Capt
     line = f"init acme --hub hub --model digits --dir {tmp_path}/a --out {tmp_path}/b {mistake}"
     assert call(capsys, *line.split())[0] == 2
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("validated", [False, True])
+def test_init_says_what_a_missing_validation_set_leaves_unprotected(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], validated: bool
+) -> None:
+    option = f"--validation {DIGITS / '1.npz'}" if validated else ""
+    assert run(f"init acme --hub hub --model digits --dir {tmp_path} --out {tmp_path} {option}".split()) == 0
+    assert ("Only a validation set protects releases" in capsys.readouterr().out) != validated
 
 
 def test_key_directory_keeps_no_private_key_of_an_invited_member(hub: JoinedHub) -> None:

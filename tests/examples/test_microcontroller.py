@@ -236,7 +236,7 @@ async def export_of(fleet: LocalFleet, version: int) -> bytes:
 
 
 @pytest.mark.slow
-async def test_the_host_program_follows_a_release_and_a_rollback_of_a_real_fleet(tmp_path: Path) -> None:
+async def test_the_host_program_follows_a_newer_and_an_older_release_of_a_real_fleet(tmp_path: Path) -> None:
     program = build(EXAMPLE / "host.c", tmp_path / "follow", "sodium", "mosquitto")
     async with prepared(tmp_path / "fleet", devices=2, cohort=2) as fleet:
         fleet.learn_digits()
@@ -254,6 +254,8 @@ async def test_the_host_program_follows_a_release_and_a_rollback_of_a_real_fleet
         await asyncio.gather(*map(fleet.start_again, (COORDINATOR, *members)))
         await fleet.connect()
 
+        # The first model is untrained, so an operator must name it.
+        await fleet.ask(Command.RELEASE_PROMOTE, version=1)
         first = await export_of(fleet, 1)
         async with started(command, board) as output:
             assert await installed(output, board) == (1, first)
@@ -270,7 +272,7 @@ async def test_the_host_program_follows_a_release_and_a_rollback_of_a_real_fleet
             await fleet.start_broker()
             await fleet.start_again(COORDINATOR)
             await fleet.connect()
-            await fleet.ask(Command.RELEASE_ROLLBACK)
+            await fleet.ask(Command.RELEASE_PROMOTE, version=1)
             assert await installed(output, board) == (1, first)
             await fleet.disconnect()
 

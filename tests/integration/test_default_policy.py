@@ -131,6 +131,7 @@ async def test_a_device_that_joins_after_a_new_architecture_gets_the_release(fle
     file = tmp_path / "wrist.tflite"
     file.write_bytes(other.data)
     file.with_suffix(".card").write_bytes(other.card.encode())
+    await fleet.ask(Command.RELEASE_PROMOTE, version=1)
     await fleet.kill(late)
     shutil.rmtree(fleet.directory.role(late) / "state")
     for each in (fleet.model, file):

@@ -52,6 +52,7 @@ CIRCUMSTANCES = re.compile(
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
+            "no version is released yet|the previous release .* is untrained",
             "has no `?hub|has no enrollment service",
             "no trust metadata is staged|no revocation list|node-red has no permission",
             "d-07|not a known member or serial",

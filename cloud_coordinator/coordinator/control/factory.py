@@ -79,7 +79,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,
             *deadline_advice(fleet.reachable(), machine.run.config, failing=machine.failures > 0, now=clock()),
-            *releases.warnings(),
+            *releases.warnings(machine.run.config),
             coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),
         ),

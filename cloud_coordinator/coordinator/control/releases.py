@@ -10,16 +10,23 @@ from fleetfed.cloud_coordinator.coordinator.control.models import find_version, 
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
+from fleetfed.cloud_coordinator.coordinator.training.divergence import LARGE_FALL, is_guessing
+from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.blobs import unwrap
+from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.metric import MONITOR, NOISE, Metric, Score
 
 
 @dataclass(kw_only=True)
@@ -43,19 +50,19 @@ class ReleaseCommands:
         log = self.registry.releases
         return ReleaseList(releases=tuple(map(self._row, reversed(log.records))), held=log.held)
 
-    def warnings(self) -> list[str]:
-        """Return warnings about releases that are overdue, or that no score protects."""
+    def warnings(self, run: RoundConfig) -> list[str]:
+        """Return warnings about releases that are overdue, and about scores that cannot do what a run asks for."""
         found = self._other_model() or [overdue(self.registry.releases, self.config, self.versions.latest_number)]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
-        if last is not None and score is not None and not score.confirmed:
-            why = unconfirmed_reports.WHY
-            if last.report.get(NOISE, 0) > MOST_NOISE:
-                why = "Their DP noise is too large. Use more devices in each round, or a larger epsilon"
+        is_unconfirmed = score is not None and not score.confirmed
+        if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MOST_NOISE:
             found.append(
-                f"held-out scores are not used for releases, the target, early stopping or divergence checks. {why}. "
-                "Alternatively, configure a [validation] set"
+                "held-out scores have too much DP noise to decide releases, the target or early stopping. Use more "
+                "devices in each round or a larger epsilon, or configure a [validation] set"
             )
+        elif is_unconfirmed and (run.target or run.early_stopping):
+            found.append(unconfirmed_reports.CANNOT_END)
         elif last is not None and MONITOR in last.report and score is None:
             found.append(
                 f"round {last.number} did not measure {last.report[MONITOR]}, so no score decides releases, the target "
@@ -109,21 +116,44 @@ class ReleaseCommands:
         return lambda: self._apply(self.registry.releases.add(release, score, now=self.clock(), reason=reason))
 
     def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
-        """Make devices use the previous release again, if the policy still allows its architecture."""
+        """Make devices use the previous release again, if it is usable and the policy allows its architecture."""
         after = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, command.reason[:300], self.clock())
         if after is None:
             raise CommandError(
-                "nothing_before", "there is no earlier release to roll back to. See `fleetfed release list`."
+                "nothing_before",
+                "there is no earlier release to roll back to. Choose a version from `fleetfed model list`, and "
+                "release it with `fleetfed release promote VERSION`.",
             )
         # A canary release can always be withdrawn, or it would reach all devices after its trial period.
         if self.registry.releases.last(ReleaseStage.CANARY) is None:
             (release,) = after.named
             self.versions.check_card(release.card, f"version {release.version}")
+            if flaw := self._flaw(release):
+                raise CommandError(
+                    "nothing_before",
+                    f"cannot roll back, because the previous release (version {release.version}) {flaw}. Choose a "
+                    "version from `fleetfed model list`. To release this one anyway, run "
+                    f"`{self.registry.promote_command(release.version)}`.",
+                )
         return lambda: self._apply(after)
 
     def hold(self, command: commands.HoldReleases) -> Callable[[], ReleaseList]:
         """Suspend or resume automatic releases."""
         return lambda: self._apply(replace(self.registry.releases, held=bool(command.held)))
+
+    def _flaw(self, release: Release) -> str:
+        """Return why an earlier release is useless to applications, or an empty string."""
+        blobs, metrics_of = self.registry.context.blobs, self.registry.metrics_of
+        file, encoded = (unwrap(ref, blobs.get(ref.digest)) for ref in (release.file, release.card))
+        card = ModelCard.decode(encoded)
+        if is_untrained(file, card):
+            return "is untrained"
+        score, active = (Score.of(metrics_of(each)) for each in (release.version, self.registry.released_version))
+        if card.metric is not Metric.ACCURACY or score is None or not is_guessing(score.value, chance_of(card)):
+            return ""
+        # With many classes, a low accuracy may be all that the model can reach.
+        is_far_worse = active is None or active.value - score.value > LARGE_FALL
+        return f"has an accuracy of only {score.value:.3f}" if is_far_worse else ""
 
     def _apply(self, changed: ReleaseLog) -> ReleaseList:
         self.registry.change_releases(changed)

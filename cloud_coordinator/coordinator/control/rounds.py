@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
+from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import CANNOT_END
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
@@ -30,6 +31,7 @@ from fleetfed.shared.control.replies import (
     EvaluationStarted,
     RoundPage,
     RoundSettings,
+    RunStarted,
     RunSummary,
     StatisticsPage,
 )
@@ -71,14 +73,28 @@ class RoundCommands:
     clock: Callable[[], int]
     executor: InstructionExecutor
 
-    async def start(self, command: commands.StartRounds) -> Callable[[], RunSummary]:
+    async def start(self, command: commands.StartRounds) -> Callable[[], RunStarted]:
         """Start rounds."""
         check_no_round(self.machine, "round start")
         settings = self._settings(command.settings)
         await self._check_plan(settings)
         # A round may have opened during the check.
         check_no_round(self.machine, "round start")
-        return lambda: self._apply(events.StartRequested(settings))
+        warnings = self._why_scores_cannot_end(settings)
+        return lambda: RunStarted(**vars(self._apply(events.StartRequested(settings))), warnings=warnings)
+
+    def _why_scores_cannot_end(self, settings: RoundConfig) -> tuple[str, ...]:
+        """Return a warning if a run's target or early stopping cannot take effect in the current fleet."""
+        if not (settings.target or settings.early_stopping) or self.versions.evaluator is not None:
+            return ()
+        if settings.privacy is not None and not (settings.monitor or settings.metrics):
+            return (
+                "the target and early stopping cannot end this run, because devices report no scores in DP rounds. "
+                "Choose a metric with --monitor, or configure a [validation] set",
+            )
+        # Each direct gateway sends one sum. Those of a DP round count as one.
+        sums = len(self.machine.fleet.gateways | self.machine.fleet.sleeping) if settings.privacy is None else 1
+        return (CANNOT_END,) if max(sums, 1) < settings.aggregation.minimum_sums else ()
 
     async def check(self, command: commands.CheckSettings) -> RoundSettings:
         """Return the settings unless the policy forbids them. They need not fit the current model."""

@@ -242,6 +242,13 @@ class StepFailed:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class StepDiscarded:
+    """The round's sum has ruined its version. The round is aborted, and the next one follows."""
+
+    reason: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelDiverged:
     """The model diverged: the open round makes no version, and rounds are paused.
@@ -330,7 +337,7 @@ class SendRejection:
 class StartStep:
     """Compute the version of this round from its stored partial sums.
 
-    `StepStored`, `StepFailed` or `ModelDiverged` follows.
+    `StepStored`, `StepFailed`, `StepDiscarded` or `ModelDiverged` follows.
     """
 
     number: int
@@ -381,6 +388,7 @@ Event = (
     | RevealVerified
     | StepStored
     | StepFailed
+    | StepDiscarded
     | MeasurementRequested
     | MeasurementStored
     | DataDrifted

@@ -42,6 +42,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import (
     Started,
     StartRequested,
     StartStep,
+    StepDiscarded,
     StepFailed,
     StepStored,
     StoreAbort,
@@ -278,6 +279,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return [PublishEnd(), *self._end_measurement(now)]
             case DataDrifted():
                 return self._run_again()
+            case StepDiscarded(reason):
+                return self._abort(reason, now)
             case StepFailed(reason):
                 # The same sums would fail again, and so might the next round's, so an operator has to investigate.
                 self.run = replace(self.run, desired_state=DesiredState.PAUSE, problem=reason)

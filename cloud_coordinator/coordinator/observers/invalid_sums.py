@@ -1,4 +1,7 @@
-"""Run a `Search` below each gateway whose masked sum was invalid, and tell the operator its suspects."""
+"""Run a `Search` below each gateway whose masked sum was invalid, and tell the operator its suspects.
+
+A ruined version does not show which gateway's sum is at fault, so one more search covers the whole fleet.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Obse
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.control import aborts
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire import codec, limits
 
@@ -23,6 +27,8 @@ _log = logging.getLogger(__name__)
 
 _SEARCHES: Final = "searches"
 """Name of the stored document."""
+_FLEET: Final = "*"
+"""Stands for all gateways, in the search for a device that ruins versions."""
 _INVALID: Final = (RejectReason.OUT_OF_RANGE, RejectReason.WRAPPED)
 """How garbage shows. In narrow lanes, it looks like an overflow."""
 _NAMED: Final = 10
@@ -31,7 +37,7 @@ _NAMED: Final = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Searches:
-    """The running searches, by direct gateway."""
+    """The running searches, by direct gateway or `_FLEET`."""
 
     gateways: dict[str, Search] = field(default_factory=dict)
 
@@ -51,9 +57,13 @@ class InvalidSumObserver(Observer):
         wanted: list[str] = []
         for gateway, search in self._searches.items():
             devices = search.left_out(self._roster(gateway, config))
+            if gateway == _FLEET:
+                wanted += devices if config.allows_search else ()
+                continue
             # A gateway may list any device, and its search never ends if it is revoked and another takes its place.
             foreign = self._fleet.present_elsewhere(gateway, devices)
             wanted += (device for device in devices if device not in foreign)
+        wanted = list(dict.fromkeys(wanted))
         if not wanted:
             return ()
         listed, unlisted = self._fleet.available(1000 * config.deadline, self._clock())
@@ -65,6 +75,7 @@ class InvalidSumObserver(Observer):
     def record(self, result: ClosedRound) -> Findings:
         """Advance the search of each gateway that answered."""
         advanced = self._searches | {each.gateway: self._advance(each, result.config) for each in result.exchanges}
+        advanced[_FLEET] = self._advance_fleet(result)
         after = {gateway: search for gateway, search in advanced.items() if search is not None}
         self._wrapped = {each.gateway for each in result.exchanges if each.failed == RejectReason.WRAPPED}
         if after != self._searches:
@@ -95,7 +106,10 @@ class InvalidSumObserver(Observer):
                 state = "No device can be left out without going below the cohort. Add devices to the site"
             else:
                 continue
-            yield f"a masked sum of {gateway} was invalid. {state}. See docs/runbooks/masked-sums-fail.md"
+            what = (
+                "a sum of the fleet ruined a version" if gateway == _FLEET else f"a masked sum of {gateway} was invalid"
+            )
+            yield f"{what}. {state}. See docs/runbooks/masked-sums-fail.md"
 
     def _advance(self, exchange: ExchangeRecord, config: RoundConfig) -> Search | None:
         search = self._searches.get(exchange.gateway)
@@ -112,20 +126,42 @@ class InvalidSumObserver(Observer):
             return search.readmit()
         if not exchange.contributors:
             return search
-        # A valid sum with the devices that should have been left out is no evidence against them.
-        was_applied = members.isdisjoint(search.left_out(self._roster(exchange.gateway, config)))
-        return search.after_valid_sum() if was_applied else search.readmit()
+        return _after_valid_sum(search, members, self._roster(exchange.gateway, config))
+
+    def _advance_fleet(self, result: ClosedRound) -> Search | None:
+        search, config = self._searches.get(_FLEET), result.config
+        if not result.record.trains:
+            return search
+        if not config.allows_search:
+            return None
+        members = {member.device for each in result.exchanges for member in each.contributors}
+        if result.record.reason.startswith(aborts.RUINED):
+            return (search or Search()).after_invalid_sum(members, self._roster(_FLEET, config))
+        if search is None:
+            return None
+        if result.made is not None:
+            return _after_valid_sum(search, members, self._roster(_FLEET, config))
+        # Too few of the remaining devices may have answered.
+        return search.readmit() if result.record.reason.startswith(RejectReason.BELOW_MINIMUM) else search
 
     def _roster(self, gateway: str, config: RoundConfig) -> Roster:
-        listed, away = self._fleet.lists.get(gateway), self._fleet.absent(gateway).union(self._quarantine.devices)
-        devices = {
-            # A device whose owner is not known yet may have a distinct owner.
-            each.id: (each.site, self._fleet.owners.get(each.id, each.id))
-            for each in (listed.devices if listed else ())
-            if is_available(each, 1000 * config.deadline, self._clock())
-            and each.id not in away
-            and config.selection.labels.items() <= each.labels.items()
-        }
+        devices: dict[str, tuple[str, str]] = {}
+        for name in self._fleet.lists if gateway == _FLEET else (gateway,):
+            listed, away = self._fleet.lists.get(name), self._fleet.absent(name).union(self._quarantine.devices)
+            devices |= {
+                # A device whose owner is not known yet may have a distinct owner.
+                each.id: (each.site, self._fleet.owners.get(each.id, each.id))
+                for each in (listed.devices if listed else ())
+                if is_available(each, 1000 * config.deadline, self._clock())
+                and each.id not in away
+                and config.selection.labels.items() <= each.labels.items()
+            }
         return Roster(
             devices=devices, cohort=config.aggregation.minimum_cohort, owners=config.aggregation.minimum_owners
         )
+
+
+def _after_valid_sum(search: Search, members: set[str], roster: Roster) -> Search | None:
+    # A valid sum with the devices that should have been left out is no evidence against them.
+    was_applied = members.isdisjoint(search.left_out(roster))
+    return search.after_valid_sum() if was_applied else search.readmit()

@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.release.collapse import fell_from, has_learned_nothing, held_out_score
 from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseStage,
@@ -29,12 +30,14 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Rep
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.control.states import State
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan, Release
-from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.metric import Metric, Score
 
 _GATHER: Final = 30_000
 """Milliseconds after a start in which the gateways' device lists arrive."""
@@ -83,7 +86,7 @@ class ReleaseObserver(Observer):
             chosen = self._candidate(result.config, reports, result.made.record)
         else:
             chosen = self.registry.versions.recent[0] if self._prefers_latest(result.plan, reports) else None
-        if chosen is not None:
+        if chosen is not None and not await asyncio.to_thread(self.registry.has_random_weights, chosen):
             release = await asyncio.to_thread(self.registry.versions.release_of, chosen)
             self._prepared = as_canary(release, self._config), Score.of(chosen.metrics, reports.metrics.monitor)
 
@@ -114,12 +117,29 @@ class ReleaseObserver(Observer):
             last, kept = True, self.context.store.version(best.version)
             if kept is not None and kept.file is not None:
                 base = made = kept
-        log = self.registry.releases.rescored(monitor, self._metrics_of)
-        return candidate(log, self._config, base=base, made=made, last=last, monitor=monitor)
+        log = self.registry.releases.rescored(monitor, self.registry.metrics_of)
+        chosen = candidate(log, self._config, base=base, made=made, last=last, monitor=monitor)
+        return None if chosen is None or self._collapse(chosen, monitor) else chosen
 
-    def _metrics_of(self, version: int) -> dict[str, float]:
-        record = self.context.store.version(version)
-        return {} if record is None else record.metrics
+    def _collapse(self, version: VersionRecord, monitor: Metric | None) -> str:
+        """Return how a version's score has collapsed, or an empty string."""
+        registry = self.registry
+        card = registry.versions.card(version)
+        chance = chance_of(card) if card.metric is Metric.ACCURACY else 0.0
+        if registry.released_version:
+            others = registry.releases.reference_versions(registry.metrics_of)
+        else:
+            own = Score.of(version.metrics)
+            if own is not None and has_learned_nothing(own, chance=chance):
+                return f"version {version.version} has an accuracy of {own.value:.4g}, which is about that of guessing"
+            others = {each.version for each in registry.versions.recent if each.version >= registry.releases.restarted}
+        if (score := held_out_score(version.metrics, monitor)) is None:
+            return ""
+        scores = (held_out_score(registry.metrics_of(number), score.metric) for number in others - {version.version})
+        baseline = fell_from(score, filter(None, scores), chance=chance)
+        if baseline is None:
+            return ""
+        return f"version {version.version} has {score.metric.of_holdout} {score.value:.4g}, down from {baseline:.4g}"
 
     def _prefers_latest(self, plan: Plan, reports: Reports) -> bool:
         """Return whether drift detection found the latest version better on devices than the release.
@@ -147,14 +167,23 @@ class ReleaseObserver(Observer):
         return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock())
 
     def warnings(self) -> Iterable[str]:
-        """Return a warning if scores have blocked releases for several rounds."""
+        """Return a warning if the model has collapsed, or if scores have blocked releases for several rounds."""
         registry, recent = self.registry, self.registry.versions.recent
         monitor = self.machine.run.config.monitor
         scores = [(each.version, score) for each in recent if (score := Score.of(each.metrics, monitor))]
         if not scores:
             return []
-        log = registry.releases.rescored(scores[0][1].metric, self._metrics_of)
-        return [blocked(log, self._config, scores, registry.promote_command(scores[0][0]))]
+        number, promote = scores[0][0], registry.promote_command(scores[0][0])
+        scored = next(each for each in recent if each.version == number)
+        # A new model may still be guessing, and a version that is not due yet may recover.
+        is_due = registry.releases.is_due(number, 1 if self.machine.state is State.FINISHED else self._config.every)
+        if is_due and (collapse := self._collapse(scored, monitor)):
+            return [
+                f"releases are blocked: {collapse}. Check the round settings and the devices' data. To release it "
+                f"anyway, run `{promote}`"
+            ]
+        log = registry.releases.rescored(scores[0][1].metric, registry.metrics_of)
+        return [blocked(log, self._config, scores, promote)]
 
     def next_deadline(self) -> int | None:
         """Return when the trial period of the latest release ends."""

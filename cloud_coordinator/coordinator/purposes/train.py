@@ -15,7 +15,6 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.purposes.model import LatestModel
 from fleetfed.cloud_coordinator.coordinator.round.purpose import Finish, PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
-from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord
@@ -23,7 +22,6 @@ from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuar
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, training_purpose
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
-from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire.messages import Outcome, TrainPurpose
 from fleetfed.shared.wire.metric import Score
@@ -49,7 +47,6 @@ class TrainingRounds(PurposeHandler):
     machine: CoordinatorMachine
     latest: LatestModel
     guard: DivergenceGuard
-    unconfirmed: UnconfirmedWarnings
     history: Sequence[RoundRecord]
 
     def purpose(self, config: RoundConfig, request: events.MeasurementRequested | None) -> TrainPurpose:
@@ -109,13 +106,14 @@ class TrainingRounds(PurposeHandler):
         reports = self.latest.reports(closed, made.meta)
         made = replace(made, meta=reports.agreed)
         judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock())
-        if judgment.warning:
-            self.unconfirmed.add(Report.HOLDOUT, judgment.warning, round_=number)
-        result = None if judgment.divergence else self._committed(closed, made, reports, began=began)
+        is_good = not judgment.divergence and not judgment.ruin
+        result = self._committed(closed, made, reports, began=began) if is_good else None
 
         def store() -> events.Event:
             self.guard.keep(judgment.state)
             registry.add_metrics(reports.measured)
+            if judgment.ruin:
+                return events.StepDiscarded(f"{aborts.RUINED}: {judgment.ruin}")
             return self._stop(judgment) if result is None else self._store_version(result)
 
         return Finish(result, store)

@@ -6,8 +6,10 @@ than the best release before it, by the validation set or else by the devices' h
     a version ── not worse ──► canary on some devices ── after a while, few hold it back ──► active for all
                                       └─ many hold it back ──► worse: the release before is active again
 
-Only a fleet's first model is released without these checks. Publishing or rolling back a model changes what is trained.
-Its versions then need a score that can be compared with the active release's, or an operator who promotes them.
+Scores that too few sums confirm block only a version that has collapsed (`collapse`).
+
+Only a fleet's first trained model is released without these checks. Publishing or rolling back a model changes what is
+trained. Its versions then need a score comparable with the active release's, or an operator who promotes them.
 
 Devices influence releases in two ways. In the round after a release, they score it and the previous one on the same
 held-out examples. If the summed scores are worse, it is rolled back at once (`judge_scores`). Each device also holds
@@ -31,7 +33,7 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import MemberState, Release
-from fleetfed.shared.wire.metric import Metric, Score, worse_by
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score, worse_by
 from fleetfed.shared.wire.selection import is_for
 
 _log = logging.getLogger(__name__)
@@ -45,6 +47,8 @@ _JURY: Final = 3
 """Fewest devices that hold a release back before it counts as worse."""
 _BLOCKED: Final = 3
 """Versions in a row that score too badly for a release before the status reports it."""
+_FOLLOWING: Final = 5
+"""Versions after the active release whose scores show what the model has reached."""
 _SURE: Final = 1.645
 """Standard errors of a sign test at 5 %; it takes three devices at least."""
 
@@ -143,14 +147,14 @@ class ReleaseLog:
         return bool(self.records) and self.records[-1].stage is ReleaseStage.WORSE
 
     def is_due(self, version: int, every: int) -> bool:
-        """Return whether enough versions were made since the last release."""
-        return not self.held and version >= max((each.release.version for each in self.records), default=0) + every
+        """Return whether enough versions were made since the last release, or since the first model."""
+        return not self.held and version >= max((each.release.version for each in self.records), default=1) + every
 
     def continues_release(self, version: VersionRecord) -> bool:
-        """Return whether a recent version was trained from the model that applications use."""
+        """Return whether a recent version was trained from the model that applications use, or they have none."""
         used = self.last(ReleaseStage.ACTIVE)
         if used is None:
-            return False
+            return True
         return used.release.version >= self.restarted and used.release.card.digest == version.card_ref.digest
 
     def is_as_good(self, score: Score | None, tolerance: float) -> bool:
@@ -184,6 +188,27 @@ class ReleaseLog:
                 known = [each] if each.reason else [*known, each]
         valid = (each for each in known if each.release.version >= max(self.restarted, since * score.held_out))
         return min(valid, key=lambda each: each.score if score.metric.lower_is_better else -each.score, default=None)
+
+    def reference_versions(self, metrics_of: Callable[[int], Mapping[str, float]]) -> set[int]:
+        """Return the versions whose held-out scores show whether a later one has collapsed.
+
+        These are the good releases since the last one that an operator or the devices chose, and the neighbors of the
+        active one. Their scores never expire, but drift discards them.
+        """
+        found: set[int] = set()
+        for each in self.records:
+            number = each.release.version
+            if each.stage not in (ReleaseStage.ACTIVE, ReleaseStage.REPLACED):
+                continue
+            has_drifted = each.outdated and not metrics_of(number).get(UNCONFIRMED)
+            if each.reason or has_drifted:
+                found.clear()
+            if has_drifted:
+                continue
+            found.add(number)
+            if each.stage is ReleaseStage.ACTIVE:
+                found.update(range(number if each.reason else number - 1, number + _FOLLOWING + 1))
+        return {number for number in found if number >= self.restarted}
 
     def rescored(self, metric: Metric, metrics_of: Callable[[int], Mapping[str, float]]) -> ReleaseLog:
         """Return the releases with their scores in this metric, where ``metrics_of`` their version has one."""

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field, replace
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
-from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
@@ -62,13 +63,25 @@ class ModelRegistry:
             self.store_manifest(record.created)
 
     def add_published(self, record: VersionRecord) -> None:
-        """Store a version that an operator chose to train from. Only a fleet's first model is also released."""
+        """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""
         log = replace(self.releases, restarted=record.version)
-        if self.versions.latest is None:
+        is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
+        if is_first and not self.has_random_weights(record):
             log = log.add(
                 self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
             )
         self.add_version(record, log)
+
+    def has_random_weights(self, record: VersionRecord) -> bool:
+        """Return whether a version is untrained. The answer is False once its file is no longer kept."""
+        if record.origin is Origin.ROUND or record.file is None:
+            return False
+        return is_untrained(self.context.blobs.get(record.file), self.versions.card(record))
+
+    def metrics_of(self, version: int) -> dict[str, float]:
+        """Return the metrics of a version, or none if it is unknown."""
+        record = self.context.store.version(version)
+        return {} if record is None else record.metrics
 
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""

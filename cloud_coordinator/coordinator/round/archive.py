@@ -57,7 +57,8 @@ class RoundArchive:
             # The run has a problem at this point only if the round's sum could not be applied.
             found |= {
                 "remedy": aborts.remedy(row, labels),
-                "step_failed": bool(self.machine.run.problem) and record.trains,
+                "step_failed": record.trains
+                and (bool(self.machine.run.problem) or record.reason.startswith(aborts.RUINED)),
             }
             _log.warning("round %d: aborted: %s", number, aborts.explain(row))
         record = replace(record, report=found)

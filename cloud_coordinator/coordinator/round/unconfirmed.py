@@ -13,6 +13,9 @@ WHY: Final = (
     "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Add direct gateways, "
     "or set aggregation.minimum_sums = 1 to trust every device"
 )
+CANNOT_END: Final = (
+    f"the target and early stopping cannot end this run. {WHY}. Alternatively, configure a [validation] set"
+)
 _SHOWN: Final = 20
 """Rounds for which a warning stays in the status."""
 

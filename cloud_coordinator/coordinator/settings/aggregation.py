@@ -48,8 +48,8 @@ class SecureConfig(_Aggregation):
         minimum_cohort: The minimum number of contributors to any sum that is revealed.
         minimum_owners: The minimum number of distinct owners among a site's contributors.
         minimum_sums: The minimum number of sums needed to act on reported scores and statistics. This
-            applies to releases, the target, divergence and drift, because one device can falsify its whole sum. There
-            is one sum per direct gateway. With fewer sums, the coordinator only warns. 1 trusts every device.
+            applies to releases, the target and drift, because one device can falsify its whole sum. There is one sum
+            per direct gateway. With fewer sums, only a large fall of the score counts. 1 trusts every device.
         update_bytes: The maximum size of an update's body and the target size of a patch, in bytes.
             Devices send a count sketch of an update that would be larger. By default, a sketch starts at 40,000 bytes
             or half a bit per parameter, whichever is more, and grows if its noise costs progress. A number is a hard

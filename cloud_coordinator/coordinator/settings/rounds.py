@@ -109,8 +109,8 @@ class RoundConfig:
             undecryptable sealed key also triggers quarantine. 0 disables automatic quarantine.
         drift: The drift detection settings (``[rounds.drift]``). Each update then includes a label histogram and input
             statistics, which a gateway can read in plain mode. Disabled if omitted.
-        stop_at_divergence: Whether to pause the rounds and republish the last good version when the model loses most of
-            what it has learned. If false, the rounds continue and a warning is logged.
+        stop_at_divergence: Whether to pause the rounds and republish the last good version after a large fall of the
+            score, and to discard a version that one sum has ruined. If false, only a warning is logged.
     """
 
     rounds: Annotated[int, Range(0, 1_000_000)] = 0
@@ -170,6 +170,14 @@ class RoundConfig:
     def mechanism(self) -> Mechanism | None:
         """Who adds noise, or None without differential privacy."""
         return None if self.privacy is None else self.privacy.mechanism
+
+    @property
+    def allows_search(self) -> bool:
+        """Whether rounds may leave out devices to find one that ruins versions.
+
+        Gateways check plain updates themselves. In a DP round, the noise may be the cause.
+        """
+        return not self.aggregation.gateways_read_updates and self.privacy is None
 
     @property
     def reports_own_metric(self) -> bool:

@@ -8,6 +8,8 @@ judged relative to the run's own history:
   highest level ever held counts, so a slow decay is noticed as well.
 - A version is *low* if it lost more than half of that level's margin over chance, and more than the sampling error. The
   examples of one device are correlated, so they count as at most `_ALIKE`.
+- A version is also low if it is 20 points below a level that `SPAN` versions have held, or 40 points below what two of
+  the last `SPAN` have reached. This protects small fleets and short runs, whose sampling error hides any drop.
 - The model has diverged at a low version whose drop is 1.5 times the largest earlier drop, and at the `LOW`-th low
   version in a row.
 - A loss that is not finite, or ten times the largest seen before (or the loss of guessing), means immediate divergence.
@@ -32,6 +34,10 @@ SPAN: Final = 5
 """Versions in a row that must reach a level before the model has held it."""
 LOW: Final = 4
 """Low versions in a row that are divergence however much the run swings."""
+LARGE_FALL: Final = 0.2
+"""A drop in accuracy that counts however few devices measured it."""
+_GUESSING: Final = 0.15
+"""The part of the possible margin over chance below which a model only guesses."""
 _BEYOND: Final = 1.5
 _EXPLODES: Final = 10.0
 _ERROR: Final = 2.0
@@ -61,6 +67,7 @@ class Quality:
         devices: Number of devices that the examples belong to, or 0 for a validation set.
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
+        confirmed: Whether enough masked sums report it that no single device can have made it up.
     """
 
     version: int
@@ -71,6 +78,7 @@ class Quality:
     devices: int = 0
     chance: float
     guessing: float
+    confirmed: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,14 +110,25 @@ class Standing:
     low: Count = 0
 
     @property
+    def reached(self) -> float:
+        """The accuracy that two recent versions have reached, so that one false score cannot raise it; or 0."""
+        best_first = sorted((each.accuracy for each in self.recent), reverse=True)
+        return best_first[1] if len(best_first) > 1 else 0.0
+
+    @property
+    def good(self) -> float:
+        """The accuracy from which a version is good. While a model improves quickly, its level lags far behind."""
+        return max(self.level, self.reached - LARGE_FALL / 2)
+
+    @property
     def sound(self) -> tuple[int, ...]:
         """The recent versions, in the order in which they are to be restored.
 
-        The latest one that still reached the level comes first, because it keeps the most training.
+        The latest good one comes first, because it keeps the most training.
         """
-        reached = [each.version for each in reversed(self.recent) if each.accuracy >= self.level]
-        others = [each for each in self.recent if each.accuracy < self.level]
-        return (*reached, *(each.version for each in sorted(others, key=lambda each: (-each.accuracy, -each.version))))
+        good = [each.version for each in reversed(self.recent) if each.accuracy >= self.good]
+        others = [each for each in self.recent if each.accuracy < self.good]
+        return (*good, *(each.version for each in sorted(others, key=lambda each: (-each.accuracy, -each.version))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +156,9 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
             standing, f"the loss on {quality.on.value} is {loss:.3g}, but it had never exceeded {usual:.3g} before"
         )
     accuracy = quality.accuracy or 0.0
-    low = quality.accuracy is not None and _is_low(standing, quality, accuracy)
-    if low and (standing.level - accuracy > _BEYOND * standing.largest_fall or standing.low + 1 >= LOW):
-        fall = f"fell to {accuracy:.3f} from a stable level of {standing.level:.3f}"
+    lost = None if quality.accuracy is None else _lost_level(standing, quality, accuracy)
+    if lost is not None and (lost - accuracy > _BEYOND * standing.largest_fall or standing.low + 1 >= LOW):
+        fall = f"fell to {accuracy:.3f} from a stable level of {lost:.3f}"
         return DivergenceVerdict(standing, f"the accuracy on {quality.on.value} {fall}")
     recent = (*standing.recent, VersionScore(version=quality.version, accuracy=accuracy))[-SPAN:]
     held = min(each.accuracy for each in recent)
@@ -152,12 +171,29 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
             level=max(held, standing.level) if len(standing.recent) >= SPAN else held,
             largest_fall=max(standing.largest_fall, before - accuracy),
             largest_loss=max(standing.largest_loss, loss),
-            low=standing.low + 1 if low else 0,
+            low=0 if lost is None else standing.low + 1,
         )
     )
 
 
-def _is_low(standing: Standing, quality: Quality, accuracy: float) -> bool:
+def is_guessing(accuracy: float, chance: float) -> bool:
+    """Return whether an accuracy is hardly better than chance."""
+    return accuracy < chance + _GUESSING * (1 - chance)
+
+
+def _lost_level(standing: Standing, quality: Quality, accuracy: float) -> float | None:
+    """Return the accuracy compared with which a version is low, or None if it is not."""
+    if len(standing.recent) == 1 and not quality.confirmed and not is_guessing(accuracy, quality.chance):
+        # The only earlier score may be a lie.
+        return None
+    error = _ERROR / math.sqrt(max(quality.examples, 1))
+    is_held = len(standing.recent) == SPAN
+    if _lost_half(standing, quality, accuracy) or (is_held and standing.level - accuracy > max(LARGE_FALL, error)):
+        return standing.level
+    return standing.reached if standing.reached - accuracy > max(2 * LARGE_FALL, error) else None
+
+
+def _lost_half(standing: Standing, quality: Quality, accuracy: float) -> bool:
     # Assume at least two devices. With only one, no drop would be large enough, however many examples it has.
     independent = _ALIKE * max(quality.devices, 2) if quality.devices else quality.examples
     error = _ERROR / math.sqrt(max(min(quality.examples, independent), 1))

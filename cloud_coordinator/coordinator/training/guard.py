@@ -3,7 +3,9 @@
 With a validation set a version is judged before it is published, and a diverged one never is. Without one, devices
 measure the version that a round starts from on their held-out examples: divergence shows one round later, and that
 round makes no version either. In both cases rounds pause, and the last good version is published again unless it is the
-latest one. Numbers from too few masked sums (`votes`) only cause a warning.
+latest one. Numbers from too few masked sums (`votes`) count too, because a liar gains only that an operator must act.
+
+A version that one sum has ruined (`ruin`) is discarded, and rounds continue, so that a search can find the device.
 
 New data can look like divergence. If the restored version scores as badly after the pause, that is the new baseline.
 """
@@ -22,11 +24,13 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
+    DivergenceVerdict,
     MeasuredOn,
     Quality,
     Standing,
     judge,
 )
+from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -61,6 +65,10 @@ _LONG: Final = 3.0
 """An update that is longer than usual by this factor makes its device a suspect."""
 _NAMED: Final = 3
 """Most settings or devices that are named."""
+_PROVEN: Final = 3
+"""Good versions after which changed settings are no longer blamed for a ruined one."""
+_MOST_DISCARDED: Final = 10
+"""Ruined versions in a row at which rounds pause."""
 
 
 def changed(before: Mapping[str, str], now: Mapping[str, str]) -> tuple[str, ...]:
@@ -86,10 +94,14 @@ class GuardState:
 
     Attributes:
         standing: The measured quality of the recent versions.
-        unconfirmed: The same, measured from too few masked sums. It must not change the baseline for later decisions.
+        unconfirmed: The same, measured from too few masked sums. It must not change the baseline for confirmed scores.
         good: Settings of the last round whose version is known to be good.
         latest: Settings of the round that made the latest version.
         stops: Divergences since the last good version.
+        course: The accuracy of all versions on the validation set.
+        configured: The settings of the last good round as configured, before any schedule.
+        proven: Good versions in a row with these settings.
+        discarded: Ruined versions since the last good version or pause.
     """
 
     standing: Standing = field(default_factory=Standing)
@@ -97,6 +109,15 @@ class GuardState:
     good: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     latest: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     stops: Count = 0
+    course: Course = field(default_factory=Course, metadata=codec.SPARSE)
+    configured: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict, metadata=codec.SPARSE)
+    proven: Count = field(default=0, metadata=codec.SPARSE)
+    discarded: Count = field(default=0, metadata=codec.SPARSE)
+
+    @property
+    def last_standing(self) -> Standing:
+        """The standing with the latest score. A confirmed score empties `unconfirmed`."""
+        return self.unconfirmed if self.unconfirmed.recent else self.standing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,11 +129,11 @@ class Judgment:
         divergence: What happened, or empty for a good version.
         advice: After divergence, the suspected cause and how to continue.
         restored: After divergence, the older version to publish again, or None if the latest one stays.
-        warning: Divergence that too few masked sums report to act on, or empty.
+        ruin: Why the version is discarded although rounds continue, or empty.
     """
 
     state: GuardState
-    warning: str = ""
+    ruin: str = ""
     divergence: str = ""
     advice: str = ""
     restored: VersionRecord | None = None
@@ -155,30 +176,52 @@ class DivergenceGuard:
         quality = self._quality(made, base)
         if quality is None:
             return Judgment(state=replace(state, latest=used))
-        report = {MeasuredOn.HOLDOUT: Report.HOLDOUT, MeasuredOn.TRAINING: Report.TRAINING}.get(quality.on)
-        if report in made.meta.unconfirmed:
-            verdict = judge(state.unconfirmed, quality)
-            warning = verdict.divergence and f"{verdict.divergence}, and rounds were not paused"
-            unconfirmed = Standing() if warning else verdict.standing
-            return Judgment(state=replace(state, latest=used, unconfirmed=unconfirmed), warning=warning)
-        verdict = judge(state.standing, quality)
+        standing = state.standing if quality.confirmed else state.last_standing
+        verdict = judge(standing, quality)
+        if config.stop_at_divergence and (ruin := _ruin(state.course, quality)):
+            judgment = self._judge_ruin(state, ruin, verdict.divergence, config=config)
+            if judgment is not None:
+                return judgment
+            verdict = DivergenceVerdict(standing, verdict.divergence or ruin)
         if verdict.divergence and not config.stop_at_divergence and math.isfinite(quality.loss or 0.0):
             _log.warning(
                 "round %d: %s. Rounds continue, because stop_at_divergence is off.", number, verdict.divergence
             )
             verdict = judge(Standing(), quality)
         before = quality.version == base.version
-        if verdict.divergence and before and self._has_new_data(state, quality, used):
+        if verdict.divergence and before and self._has_new_data(state, standing, quality, used):
             _log.warning(
                 "round %d: %s. The model was good before, so the data has changed.", number, verdict.divergence
             )
             verdict = judge(Standing(), quality)
         if not verdict.divergence:
-            good = state.latest if before else used
-            return Judgment(state=GuardState(standing=verdict.standing, good=good, latest=used))
+            accepted = self._accept(state, verdict.standing, quality, config)
+            return Judgment(state=replace(accepted, good=state.latest if before else used, latest=used))
         guilty, blamed = (base.round, state.latest) if before else (number, used)
         restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
         return self._divergence_judgment(state, verdict.divergence, restored, values=blamed, round=guilty)
+
+    def _judge_ruin(self, state: GuardState, ruin: str, divergence: str, *, config: RoundConfig) -> Judgment | None:
+        """Discard a ruined version without a pause; return None if an operator must act instead."""
+        is_proven = state.configured == self._configured(config) and state.proven >= _PROVEN
+        # Without a search, the next rounds would have the same devices.
+        is_hopeless = bool(divergence) and not config.allows_search
+        if not is_proven or is_hopeless or state.discarded + 1 >= _MOST_DISCARDED:
+            return None
+        return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
+
+    def _accept(self, state: GuardState, standing: Standing, quality: Quality, config: RoundConfig) -> GuardState:
+        """Return the state after a good version, whose score ``standing`` includes."""
+        course, configured = state.course, self._configured(config)
+        if quality.on is MeasuredOn.VALIDATION and quality.accuracy is not None:
+            course = course.after(quality.accuracy)
+        return GuardState(
+            standing=standing if quality.confirmed else state.standing,
+            unconfirmed=Standing() if quality.confirmed else standing,
+            course=course,
+            configured=configured,
+            proven=state.proven + 1 if configured == state.configured else 1,
+        )
 
     def judge_abort(self, record: RoundRecord, *, config: RoundConfig, now: int) -> Judgment | None:
         """Judge a round that made no version; return None unless training diverged on most devices that answered.
@@ -191,8 +234,8 @@ class DivergenceGuard:
         if not config.stop_at_divergence or 2 * diverged <= answers:
             return None
         state = self._load()
-        known = any(each.version == self._versions.recent[0].version for each in state.standing.recent)
-        restored = None if known else self._restore_first(self._restorable(state.standing), now)
+        known = any(each.version == self._versions.recent[0].version for each in state.last_standing.recent)
+        restored = None if known else self._restore_first(self._restorable(state.last_standing), now)
         what = f"training diverged on {diverged} of the {answers} devices that answered"
         return self._divergence_judgment(state, what, restored, values=self._harmful(config), round=0)
 
@@ -201,14 +244,13 @@ class DivergenceGuard:
     def _load(self) -> GuardState:
         return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
 
-    def _has_new_data(self, state: GuardState, quality: Quality, used: Settings) -> bool:
+    def _has_new_data(self, state: GuardState, standing: Standing, quality: Quality, used: Settings) -> bool:
         """Return whether the devices measured weights that are known to be good, so that only the data can differ."""
         # A training loss also depends on the settings.
         other_settings = quality.on is MeasuredOn.TRAINING and (not state.good or changed(state.good, used))
         if other_settings or not math.isfinite(quality.loss or 0.0):
             return False
-        standing = state.standing
-        good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.level)
+        good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.good)
         return state.stops > 0 and any(each and each.sha256 == self._versions.recent[0].sha256 for each in good)
 
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
@@ -223,8 +265,9 @@ class DivergenceGuard:
                 accuracy=meta.holdout_score,
                 examples=meta.holdout_examples,
                 devices=meta.count,
-                chance=math.exp(-guessing),
+                chance=chance_of(card),
                 guessing=guessing,
+                confirmed=Report.HOLDOUT not in meta.unconfirmed,
             )
         if meta.training_loss is None:
             return None
@@ -235,6 +278,7 @@ class DivergenceGuard:
             examples=meta.examples,
             chance=0.0,
             guessing=guessing,
+            confirmed=Report.TRAINING not in meta.unconfirmed,
         )
 
     def _validated(self, record: VersionRecord) -> Quality | None:
@@ -259,10 +303,13 @@ class DivergenceGuard:
         used = config.training.for_round(
             self._store.history(base.version).rounds + 1, self._versions.card(base).optimizer
         )
-        settings = _flat(replace(config, training=TrainingConfig())) | {
+        return self._configured(replace(config, training=TrainingConfig())) | {
             f"training.{name}": value for name, value in _flat(used).items()
         }
-        return {name: value for name, value in settings.items() if name not in _SCHEDULE} | self._optimizer
+
+    def _configured(self, config: RoundConfig) -> dict[str, str]:
+        """Return the same settings before a schedule is applied, so that they stay equal from round to round."""
+        return {name: value for name, value in _flat(config).items() if name not in _SCHEDULE} | self._optimizer
 
     # --- Restoring ----------------------------------------------------------------------------------------------------
 
@@ -308,7 +355,9 @@ class DivergenceGuard:
                 "to find settings with less noise, then apply them with `fleetfed round start`"
             )
         return Judgment(
-            state=replace(state, latest=state.latest if restored is None else state.good, stops=state.stops + 1),
+            state=replace(
+                state, latest=state.latest if restored is None else state.good, stops=state.stops + 1, discarded=0
+            ),
             divergence=f"the model diverged{again}: {what}",
             advice=f"{now}. {advice}",
             restored=restored,
@@ -322,6 +371,18 @@ class DivergenceGuard:
             committed = {member.device for member in exchange.members}
             found |= {name: times for name, times in proposal.longest.items() if name in committed and times >= _LONG}
         return dict(sorted(found.items(), key=lambda each: -each[1])[:_NAMED])
+
+
+def _ruin(course: Course, quality: Quality) -> str:
+    """Return how a sum has ruined a version, or an empty string."""
+    if quality.on is not MeasuredOn.VALIDATION or quality.accuracy is None or not course.is_ruined(quality.accuracy):
+        return ""
+    return f"the accuracy on {quality.on.value} fell to {quality.accuracy:.3f}, and the best was {course.best:.3f}"
+
+
+def chance_of(card: ModelCard) -> float:
+    """Return the accuracy of guessing, if all classes are equally frequent. The model's metric must be accuracy."""
+    return math.exp(-_guessing(card))
 
 
 def _guessing(card: ModelCard) -> float:

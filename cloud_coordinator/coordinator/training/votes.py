@@ -2,8 +2,8 @@
 
 A gateway checks each update of a plain round. In a secure round, only whole sums are checked, modulo 2**64, so one
 device can write any plausible numbers for all devices of its sum. Therefore each sum is one vote, however many devices
-or examples it claims. A number that too few sums report is *unconfirmed*: it is shown with a warning, but triggers no
-decision.
+or examples it claims. A number that too few sums report is *unconfirmed*: it can pause rounds and hold back a release
+after a large fall, which an operator can undo. It triggers no other decision.
 """
 
 from __future__ import annotations

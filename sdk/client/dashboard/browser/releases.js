@@ -6,7 +6,7 @@ function drawReleases() {
   const { releases, held } = shown.releases;
   const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
   const section = byId("releases");
-  section.hidden = !releases?.length;
+  section.hidden = !releases;
   if (section.hidden) return;
   section.querySelector("p").textContent = [
     current ? `Version ${current.version} is released${heldBack(current)}.` : "No version is released yet.",
@@ -47,7 +47,7 @@ function heldBack(release) {
   return count ? `, and held back by ${plural(count, "device")}` : "";
 }
 
-/** The tags that say who uses a version. Without releases, applications use the latest one. */
+/** The tags that say who uses a version. */
 function usesOf(version, isLatest) {
   const isReleased = releaseIn("active")?.version === version;
   return [isReleased && "released", releaseIn("canary")?.version === version && "canary", isLatest && "training"];

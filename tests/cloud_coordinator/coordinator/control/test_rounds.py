@@ -16,6 +16,32 @@ from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command, Mode, Outcome
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.retained import state
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
+
+
+@pytest.mark.parametrize(
+    ("settings", "validated", "warning"),
+    [
+        ({"target": 0.9}, False, "minimum_sums"),
+        ({"early_stopping": 3}, False, "minimum_sums"),
+        ({"target": 0.9, "aggregation": {"weight_cap": 1}, "privacy": {"noise_multiplier": 20.0}}, False, "--monitor"),
+        ({"target": 0.9}, True, ""),
+        ({"target": 0.9, "aggregation": {"minimum_sums": 1}}, False, ""),
+        ({}, False, ""),
+    ],
+)
+async def test_round_start_warns_if_no_score_can_end_the_run(
+    tmp_path: Path, settings: dict[str, Any], validated: bool, warning: str
+) -> None:
+    if "privacy" in settings:
+        pytest.importorskip("dp_accounting")
+    world = World(tmp_path, autostart=False, rounds=round_config(mode=Mode.SECURE))
+    await world.join(ScriptedGateway(world.fleet, "north", list("abcde")))
+    if validated:
+        judged_by(world, ScriptedEvaluator())
+    warnings = (await world.ask(Command.ROUND_START, **settings)).result["warnings"]
+    assert [warning in each for each in warnings] == [True] * bool(warning)
+    await world.close()
 
 
 async def test_coordinator_is_idle_until_round_start(world: World, north: ScriptedGateway) -> None:

@@ -13,6 +13,7 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage
 from fleetfed.models import zoo
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.shared.wire import limits
@@ -68,7 +69,11 @@ async def test_releases_and_rollbacks_replace_the_export_and_canaries_do_not(wor
     await world.ask(Command.RELEASE_PROMOTE)
     version, second_decision, file = await published(world)
     assert (version, file) == (3, third)
-    await world.ask(Command.RELEASE_ROLLBACK)
+    # The command would reject these random weights.
+    registry = world.coordinator.registry
+    rolled_back = registry.releases.roll_back(ReleaseStage.WITHDRAWN, "", world.clock.now)
+    assert rolled_back is not None
+    registry.change_releases(rolled_back)
     version, third_decision, file = await published(world)
     assert (version, file) == (2, second)
     assert first_decision < second_decision < third_decision

@@ -156,7 +156,14 @@ def test_drop_on_too_few_examples_or_devices_is_not_divergence() -> None:
     assert not play([0.9] * 6 + [0.4], examples=12).divergence
     assert play([0.9] * 6 + [0.4], examples=200).divergence
     # Two hundred examples of two devices say little more than a few of each.
-    assert not play([0.9] * 6 + [0.4], examples=200, devices=2).divergence
+    assert not play([0.1, 0.9, 0.9, 0.55], examples=200, devices=2).divergence
+
+
+@pytest.mark.parametrize(("before", "after"), [([0.9] * 6, 0.65), ([0.1, 0.5, 0.7, 0.8], 0.2)], ids=["held", "rising"])
+def test_a_large_fall_is_divergence_even_on_two_devices(before: list[float], after: float) -> None:
+    verdict = play([*before, after], examples=200, devices=2)
+    assert verdict.divergence
+    assert verdict.standing.sound[0] == len(before)
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])

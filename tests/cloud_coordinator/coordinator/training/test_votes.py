@@ -109,13 +109,21 @@ async def test_one_forged_perfect_score_neither_blocks_releases_nor_ends_run(mak
 
 
 @SITES
+async def test_default_settings_cause_no_warning(make: Make, count: int) -> None:
+    fleet = make(count, every=5)
+    await fleet.rounds(7)
+    assert await fleet.warnings() == ""
+
+
+@SITES
 @pytest.mark.parametrize("liars", [1, 2])
-async def test_zero_score_pauses_rounds_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
+async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=5)
     await fleet.rounds(3)
     await fleet.rounds(1, liars=liars, holdout_examples=10**8, holdout_score=0.0)
-    assert (fleet.world.state() is State.PAUSED) == (count == 3 and liars == 2)
-    assert ("rounds were not paused" in await fleet.warnings()) == (count < 3)
+    pauses = count < 3 or liars == 2
+    assert (fleet.world.state() is State.PAUSED) == pauses
+    assert ("`fleetfed round resume`" in (await fleet.world.ask(Command.ROUND_STATUS)).result["waiting_for"]) == pauses
 
 
 @SITES

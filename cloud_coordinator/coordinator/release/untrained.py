@@ -1,0 +1,37 @@
+"""Recognize a model whose weights are still random, without any data. Pure."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.table import read_weights
+
+
+def is_untrained(file: bytes, card: ModelCard) -> bool:
+    """Return whether a model's output layer still has the initial values of Keras or PyTorch.
+
+    A new head on a pretrained base counts as untrained. A custom initializer may go unnoticed.
+    """
+    weights = read_weights(file, card.table)
+    widths = {output.shape[-1] for output in card.outputs if output.shape}
+    tensors = {
+        slot.name: weights[part].reshape(slot.shape)
+        for slot, part in zip(card.tensors, card.table.splits(), strict=True)
+    }
+    biases = [values for name, values in tensors.items() if name.endswith(("bias", "beta"))]
+    # Keras starts a bias at zero, and one step of training changes it.
+    zero = [values for values in biases if not values.any()]
+    if zero and (len(zero) == len(biases) or any(values.size in widths for values in zero)):
+        return True
+    kernels = (values for name, values in tensors.items() if name.endswith("weight") and values.ndim > 1)
+    return any(len(values) in widths and _has_pytorch_range(values) for values in kernels)
+
+
+def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
+    """Return whether a kernel just fills the range that PyTorch draws it from. Training moves some values beyond it."""
+    bound = 1 / math.sqrt(kernel[0].size)
+    return 0.8 * bound < float(np.abs(kernel).max()) <= float(np.float32(bound))

@@ -1,0 +1,96 @@
+"""A first model with random weights reaches applications only if an operator names it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.coordinator_harness import World, plain_rounds
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+from fleetfed_testing.small_models import small_model, write_model
+
+from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
+from fleetfed.models import zoo
+from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.wire.messages import Command
+from tests.cloud_coordinator.coordinator.releasing import named
+from tests.cloud_coordinator.coordinator.training.test_guard import rounds
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    """A coordinator whose first model has the zero bias of a new Keras layer."""
+    made = World(tmp_path, autostart=False, no_model=True, rounds=plain_rounds(weight_cap=50))
+    path, (file, card) = write_model(tmp_path / "new"), small_model()
+    bias = card.tensors[-1]
+    path.write_bytes(file[: bias.offset] + bytes(4 * bias.size) + file[bias.end :])
+    assert (await made.publish(path)).error == ""
+    yield made
+    await made.close()
+
+
+@pytest.fixture
+async def north(world: World) -> ScriptedGateway:
+    gateway = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    gateway.correct = 9
+    await world.join(gateway)
+    return gateway
+
+
+@pytest.mark.parametrize("name", ["digits", "wrist"])
+def test_a_built_in_model_is_untrained_until_its_weights_change(name: str) -> None:
+    model = zoo.load(name)
+    assert is_untrained(model.data, model.card)
+    file = bytearray(model.data)
+    write_weights(file, model.card.table, read_weights(file, model.card.table) + np.float32(1e-4))
+    assert not is_untrained(bytes(file), model.card)
+
+
+@pytest.mark.parametrize(("step", "untrained"), [(0.0, True), (0.01, False)])
+def test_a_pytorch_layer_is_untrained_while_it_fills_its_initial_range(step: float, untrained: bool) -> None:
+    rng = np.random.default_rng(1)
+    shapes = {"head.weight": (10, 64), "head.bias": (10,)}
+    tensors = {name: rng.uniform(-1 / 8, 1 / 8, shape) + rng.normal(0, step, shape) for name, shape in shapes.items()}
+    file, card = build_from_tensors(
+        {name: each.astype(np.float32) for name, each in tensors.items()}, name="head", classes=10
+    )
+    assert is_untrained(file, card) == untrained
+
+
+async def test_the_first_release_is_a_trained_version(world: World, north: ScriptedGateway) -> None:
+    await rounds(world, north, 1)
+    assert named(world) == [], "only the random version has a score"
+    await rounds(world, north, 1)
+    assert named(world) == [2]
+    assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "nothing_before"
+    assert named(world) == [2]
+
+
+async def test_a_version_that_still_guesses_is_not_the_first_release(world: World, north: ScriptedGateway) -> None:
+    north.correct = 2
+    await rounds(world, north, 3)
+    assert named(world) == []
+    assert "`fleetfed release promote 3`" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+
+
+async def test_random_weights_must_be_named_again_after_a_later_release(world: World, north: ScriptedGateway) -> None:
+    await world.ask(Command.RELEASE_PROMOTE, version=1)
+    assert named(world) == [1]
+    await rounds(world, north, 2)
+    answer = await world.ask(Command.RELEASE_ROLLBACK)
+    assert "(version 1) is untrained" in answer.detail
+    assert named(world) == [2]
+
+
+async def test_a_model_trained_elsewhere_is_released_and_is_a_rollback_target(
+    world: World, north: ScriptedGateway, tmp_path: Path
+) -> None:
+    await world.publish(write_model(tmp_path / "trained", seed=2))
+    assert named(world) == [2]
+    await rounds(world, north, 2)
+    assert named(world) == [3]
+    await world.ask(Command.RELEASE_ROLLBACK)
+    assert named(world) == [2]
