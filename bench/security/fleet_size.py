@@ -4,7 +4,7 @@ This simulates the digits model on MNIST, averaged to 8 x 8 pixels. Each device 
 rounds. The gateway adds noise for epsilon 8. A forecast simulates only 50 devices, and scales the noise down so that
 each weight gets as much as in the larger fleet. The seed does not determine the noise, so results vary.
 
-    python -m bench.security.fleet_size mnist.npz --devices 50 200 500
+    python -m bench.security.fleet_size mnist.npz --devices 50 200
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PARAMETERS: Final = 6_090
 
 def main() -> None:
     parser = mnist.parser(__doc__)
-    parser.add_argument("--devices", nargs="+", type=int, default=[50, 200, 500])
+    parser.add_argument("--devices", nargs="+", type=int, default=[50, 200])
     options = parser.parse_args()
     training, test = (mnist.load(options.mnist, part, small=True) for part in ("train", "test"))
 
