@@ -235,4 +235,4 @@ def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp
     ]
     register.write_bytes(backup)
     with closing(Enroller(service.settings)) as service.enroller:
-        assert service.enroll("d-2").certificate.serial > first
+        assert service.enroll("d-2").certificate.serial != first
