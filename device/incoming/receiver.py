@@ -303,7 +303,7 @@ class DeviceReceiver:
         own, floor = self.own_policy, self.floor
         try:
             if self.is_revoked:
-                detail = f"the certificate of {self.certificate.id} is revoked. Issue a new identity for this device"
+                detail = f"the certificate of {self.certificate.id} is revoked. Run `fleetfed join --replace`"
                 raise RemoteProtocolError(RejectReason.REVOKED, detail)
             self.unknown.require(Broadcast.TRUST, Broadcast.REVOKED_SHORT, Broadcast.MODEL)
             self._verifier.check_plan(signed.plan, now=now)

@@ -18,7 +18,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES
 from fleetfed.shared.mqtt.network import check_files
-from fleetfed.shared.mqtt.reachability import try_each_step
+from fleetfed.shared.mqtt.reachability import MAYBE_REVOKED, try_each_step
 from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.certificates import Certificate
@@ -91,7 +91,9 @@ def explain_rejection(connection: ConnectionConfig, code: int, words: str) -> st
     text = f"the broker refused the connection: {words}"
     if code in (ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED):
         advice = "check" if connection.username else "if it needs a password, set"
-        return f"{text}; {advice} [broker] username and password_file"
+        text += f"; {advice} [broker] username and password_file"
+        has_certificate = connection.tls is not None and connection.client_certificate
+        return f"{text}. {MAYBE_REVOKED}" if has_certificate else text
     if code == ReasonCode.CLIENT_ID_NOT_VALID:
         return f"{text}; check [broker] client_id_prefix"
     return text
@@ -118,6 +120,7 @@ class ConnectionTrouble:
         self._told = ""
         self._told_at = 0.0
         self._short = 0
+        self._was_local = False
 
     @property
     def suspects(self) -> bool:
@@ -134,14 +137,17 @@ class ConnectionTrouble:
         Args:
             connection: the broker's address and the client's identity.
             reason: the library's error message.
-            probe: whether to find the cause with another attempt, if the reason is new.
+            probe: whether to find the cause with another attempt, unless that was done for this reason and outage.
         """
         known = find_local_problem(connection, now=unix_ms())
         now = time.monotonic()
         due = reason != self._told or now - self._told_at >= _REPEAT
-        if not known and due and probe and connection.tls is not None:
+        # A cause that was found in the local files has gone if they no longer show it.
+        earlier = self.cause if reason == self._told and not self._was_local else ""
+        self._was_local = bool(known)
+        if not known and (due or not earlier) and probe and connection.tls is not None:
             known = try_each_step(connection, timeout=3.0)
-        self._blame(known or (self.cause if reason == self._told and self.cause else reason))
+        self._blame(known or earlier or reason)
         level = logging.WARNING if due else logging.INFO
         if due:
             self._told, self._told_at = reason, now
@@ -163,7 +169,7 @@ class ConnectionTrouble:
                 f"{connection.client_id}. Unless that identity was revoked, run `fleetfed keys publish`. Without a "
                 "hub, regenerate the list with `fleetfed broker render` and reload the broker (SIGHUP). "
                 "If the list does include it, check [broker] topic_prefix "
-                f"(currently {connection.topic_prefix!r})"
+                f"(currently {connection.topic_prefix!r}). A revoked device needs `fleetfed join --replace`"
             )
             return False
         if code in QUOTA_CODES:

@@ -8,11 +8,15 @@ import os
 import re
 import socket
 import ssl
+from typing import Final
 
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
+
+_REPLACE: Final = "a new invitation, which a device uses with `fleetfed join --replace`"
+MAYBE_REVOKED: Final = f"The certificate may have been revoked. In that case, ask the operator for {_REPLACE}"
 
 
 def try_each_step(config: ConnectionConfig, *, timeout: float) -> str:
@@ -23,9 +27,11 @@ def try_each_step(config: ConnectionConfig, *, timeout: float) -> str:
         timeout: seconds for each step.
     """
     where, who = f"{config.host}:{config.port}", config.client_id
+    is_reached = False
     try:
         context = network.tls_context(config)
         with network.connect(config.host, config.port, via=config, timeout=timeout) as plain:
+            is_reached = True
             if context is None:
                 return (
                     f"{where} accepts connections but dropped this client; if it requires TLS, set [broker] tls = true"
@@ -42,8 +48,11 @@ def try_each_step(config: ConnectionConfig, *, timeout: float) -> str:
     except ssl.SSLError as error:
         return _explain_tls(config, error)
     except OSError as error:
-        return f"{where} is unreachable ({error.strerror or error}); is the broker running there?"
-    return f"{where} closed the connection of {who}; check the broker's log"
+        if not (is_reached and isinstance(error, ConnectionError)):
+            return f"{where} is unreachable ({error.strerror or error}); is the broker running there?"
+    # The embedded broker rejects a certificate without a TLS alert.
+    closed = f"{where} closed the connection of {who}. Check the broker's log"
+    return f"{closed}. {MAYBE_REVOKED}" if config.client_certificate else closed
 
 
 def _try_protocol(secure: ssl.SSLSocket, config: ConnectionConfig) -> str:
@@ -109,12 +118,15 @@ def _explain_tls(config: ConnectionConfig, error: ssl.SSLError) -> str:
         return f"{broker} does not speak TLS; check [broker] port"
     if not config.client_certificate:
         return f"{broker} aborted the TLS handshake ({words}); it may need [broker] client_certificate = true"
+    rejected = f"{broker} rejected the certificate of {config.client_id}: {words}"
     if "certificate revoked" in words:
-        return (
-            f"{broker} rejected the certificate of {config.client_id}: {words}. Ask the operator for a new invitation"
+        return f"{rejected}. Ask the operator for {_REPLACE}"
+    if words == "unknown ca":
+        rejected += (
+            ". If the hub was replaced, a device connects again after its daily renewal, or after `fleetfed-device "
+            "renew --force` and a restart"
         )
     return (
-        f"{broker} rejected the certificate of {config.client_id}: {words}. The certificate may have been revoked. "
-        "Otherwise, check that the broker belongs to this fleet, that its revocation list has not expired and that "
-        "its clock is correct"
+        f"{rejected}. {MAYBE_REVOKED}. Otherwise, check that the broker belongs to this fleet, that its revocation "
+        "list has not expired and that its clock is correct"
     )

@@ -213,7 +213,7 @@ async def test_a_revoked_operator_loses_every_slot(fleet: LocalFleet) -> None:
         found = await asyncio.to_thread(diagnose, config, timeout=PATIENCE)
         if fleet.engine is None:
             # The embedded broker sends no TLS alert, and logs the reason instead.
-            assert "closed the connection" in found
+            assert "may have been revoked" in found
             await eventually(lambda: "certificate revoked" in (fleet.directory.logs / "broker.log").read_text())
         else:
             assert "certificate revoked" in found

@@ -151,7 +151,7 @@ def test_revoked_device_rejects_plans_before_training() -> None:
     device.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
     verdict = device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict
     assert verdict.reason is RejectReason.REVOKED
-    assert "Issue a new identity" in verdict.detail
+    assert "fleetfed join --replace" in verdict.detail
 
 
 def signed_list(version: int, *, devices: int = 0, others: tuple[int, ...] = (), claimed: int = 0) -> bytes:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,15 +14,17 @@ from fleetfed_testing.brokers import FleetPki, RunningBroker
 from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.waiting import eventually
 
-from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.diagnosis import (
     ConnectionTrouble,
+    diagnose,
     expiry_warning,
     find_local_problem,
 )
 from fleetfed.shared.mqtt.reasons import ReasonCode
+from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed.shared.trust.x509 import ValidityPeriod
 
 
@@ -47,6 +52,43 @@ async def test_client_with_expired_certificate_reports_the_cause_and_warns_once(
     assert "the TLS certificate of d-1" in one.session.trouble.cause
     warnings = [each for each in caplog.records if "cannot connect" in each.message and each.levelno == logging.WARNING]
     assert len(warnings) == 1
+
+
+@pytest.mark.parametrize("kind", ["embedded", "mosquitto"])
+async def test_client_that_is_revoked_while_connected_names_the_cause_and_the_remedy(
+    kind: str, request: pytest.FixtureRequest, peer: MakePeer, fleet_pki: FleetPki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, crl = f"d-stolen-{kind}", fleet_pki.authority.crl(BrokerPort.SITE)
+    if kind == "embedded":
+        monkeypatch.setattr("fleetfed.shared.mqtt.tls.TlsFiles", partial(TlsFiles, crl=crl))
+    settings = {"extra": f"crlfile {crl}"} if kind == "mosquitto" else {}
+    broker = request.getfixturevalue(f"{kind}_broker")(**settings)
+    one = await peer(broker.config(name))
+    fleet_pki.authority.revoke(name, now=unix_ms())
+    fleet_pki.authority.write_crl(now=unix_ms())
+    await asyncio.to_thread(broker.restart)
+    await eventually(lambda: "revoked" in one.session.trouble.cause)
+    assert "fleetfed join --replace" in one.session.trouble.cause
+
+
+def test_certificate_of_an_unknown_authority_suggests_a_replaced_hub(
+    mosquitto_broker: Callable[..., RunningBroker], tmp_path: Path
+) -> None:
+    config = mosquitto_broker().config("d-1")
+    assert config.tls is not None
+    files = dataclasses.replace(FleetPki(tmp_path / "old", "earlier").client("d-1"), ca=config.tls.ca)
+    assert "unknown ca. If the hub was replaced" in diagnose(dataclasses.replace(config, tls=files))
+
+
+def test_a_local_cause_is_dropped_once_it_has_gone(fleet_pki: FleetPki, tmp_path: Path) -> None:
+    files = fleet_pki.authority.issue("d-2", MemberRole.DEVICE, tmp_path, now=unix_ms(), days=1)
+    config, trouble = ConnectionConfig(host="localhost", client_id="d-2", tls=files), ConnectionTrouble()
+    away = files.key.rename(tmp_path / "away")
+    trouble.failed(config, "connection refused", probe=False)
+    assert files.key.name in trouble.cause
+    away.rename(files.key)
+    trouble.failed(config, "connection refused", probe=False)
+    assert trouble.cause == "connection refused"
 
 
 async def test_session_takeover_reports_duplicate_identity_and_delays_reconnect(
