@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 
-from fleetfed.device import update
+from fleetfed.device import trial
 from fleetfed.device.config import DeviceConfig, ReadyConfig
-from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.participation.readiness import Conditions
 from fleetfed.device.reporting.status import privacy, privacy_line
 from fleetfed.device.serving.directory import ReleaseDirectory
@@ -19,18 +19,14 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors
-from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedError, TrainingTask
-from fleetfed.shared.aggregate.lanes import choose_lane_bits
+from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedError
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Training, TrainPurpose
 from fleetfed.shared.wire.metric import Score
-
-_BITS = 4
 
 
 def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = None) -> Iterator[str]:
@@ -60,38 +56,30 @@ def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = N
     if config.ready != ReadyConfig():
         readiness = Conditions(config.ready, config.data, config.state, clock=unix_ms).check()
         yield f"ready      {str(readiness) or 'now'}"
-    trainer = make_trainer(config)
     try:
         store = DeviceStore(config.state, task=identity.task, ledger=ledger)
     except DirectoryInUseError:
-        yield from _check_beside_running_device(config, trainer)
-        return
-    try:
-        own, others = store.spending(certificate.fleet), store.ledger.in_other_tasks(certificate.fleet, store.task)
-        yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
-        released = ReleaseDirectory(config.state / "release", group=config.release.group).current()
-        which = f"version {released.version}" if released else "no model yet"
-        yield f"release    {which} for applications in {config.state / 'release'}"
-        models = store.durable_state().models
-        if not models:
+        yield "running    yes: run `fleetfed-device status` to see its state and connection"
+    else:
+        with closing(store):
+            yield from _describe_state(config, store, certificate.fleet)
+    with trial.scratch_settings(config) as own, trial.latest_model(config) as latest:
+        trainer = make_trainer(own)
+        if latest is None:
+            if isinstance(trainer, TfliteTrainer):
+                trainer.check_runtime(None)
             yield _without_model(config)
             return
-        model = models[0]
-        card = store.card(model)
-        yield from _test_training(config, trainer, card, store.model_path(model), f"version {model.version}")
-    finally:
-        store.close()
+        version, card, file = latest
+        yield from _test_training(config, trainer, card, file, f"version {version}")
 
 
-def _check_beside_running_device(config: DeviceConfig, trainer: Trainer) -> Iterator[str]:
-    """Test the data on the released model, which can be read while the device runs."""
-    yield "running    yes: run `fleetfed-device status` to see its state and connection"
+def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Iterator[str]:
+    own, others = store.spending(fleet), store.ledger.in_other_tasks(fleet, store.task)
+    yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
     released = ReleaseDirectory(config.state / "release", group=config.release.group).current()
-    if released is None:
-        yield _without_model(config)
-        return
-    card = ModelCard.decode(released.card.read_bytes())
-    yield from _test_training(config, trainer, card, released.model, f"version {released.version}")
+    which = f"version {released.version}" if released else "no model yet"
+    yield f"release    {which} for applications in {config.state / 'release'}"
 
 
 def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
@@ -114,12 +102,14 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
         ) from error
     except RemoteProtocolError as error:
         raise ConfigError(f"{card_file} is not a valid model card: {error}") from error
-    trainer, model_file = make_trainer(config), path.with_suffix(card.suffix)
-    if path == card_file and not model_file.exists():
-        yield f"model      {card.name}, {card.parameters} parameters"
-        yield f"data       {trainer.prepare(card)}"
-    else:
-        yield from _test_training(config, trainer, card, model_file if path == card_file else path, f"of {path}")
+    model_file = path.with_suffix(card.suffix)
+    with trial.scratch_settings(config) as own:
+        trainer = make_trainer(own)
+        if path == card_file and not model_file.exists():
+            yield f"model      {card.name}, {card.parameters} parameters"
+            yield f"data       {trainer.prepare(card)}"
+        else:
+            yield from _test_training(config, trainer, card, model_file if path == card_file else path, f"of {path}")
 
 
 def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
@@ -128,18 +118,8 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
     yield f"data       {trainer.prepare(card)}"
     if config.personal is not None:
         yield f"personal   {', '.join(personal_tensors(card, config.personal))}"
-    task = TrainingTask(
-        training=Training(),
-        eligibility=Eligibility(),
-        card=card,
-        model=file,
-        rng=np.random.default_rng(),
-        cancelled=lambda: False,
-        # One step is done in any case.
-        time_is_up=lambda _: True,
-    )
     try:
-        trained = trainer.train(task)
+        trained = trial.train_one_step(trainer, card, file)
     except TrainingDeclinedError as error:
         raise ConfigError(f"the trial training step failed: {error}") from error
     yield f"training   {trained.steps} step on {trained.seen} examples, loss {trained.training_loss:.4f}"
@@ -156,35 +136,10 @@ def _without_model(config: DeviceConfig) -> str:
 
 def _describe_update(trained: Trained, card: ModelCard) -> str:
     """Describe the update that this training step would make, quantized on a scale that fits it."""
-    at, clips = 0, []
-    for slot in card.tensors:
-        part = trained.delta[at : at + slot.size]
-        clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))
-        at += slot.size
-    plan = Plan(
-        purpose=TrainPurpose(
-            model_version=1,
-            model_sha256=bytes(32),
-            dimension=card.parameters,
-            metric=card.metric,
-            quantization=Quantization(
-                bits=_BITS,
-                lane_bits=choose_lane_bits(_BITS, 1000),
-                clips=tuple(clips),
-                weight_cap=max(trained.examples, 1),
-            ),
-        ),
-        round=1,
-        opened=0,
-        deadline=0,
-        expires=0,
-        nonce=bytes(16),
-    )
-    signed = SignedPlan(plan, Digest(bytes(32)))
-    prepared = update.prepare(trained, signed, card, rng=np.random.default_rng())
+    prepared = trial.make_update(trained, card)
     norm = math.sqrt(float(np.dot(trained.delta, trained.delta)))
     return (
-        f"update     {len(prepared.body)} bytes in plain mode at {_BITS} bits ({4 * card.parameters} as float32), "
+        f"update     {len(prepared.body)} bytes in plain mode at {trial.BITS} bits ({4 * card.parameters} as float32), "
         f"weight {prepared.weight}, norm {norm:.4g}\n"
         "masked     a fixed size with secure aggregation, at most the coordinator's aggregation.update_bytes"
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -114,7 +115,13 @@ def _parser() -> argparse.ArgumentParser:
         "check the configuration, identity and data, and train one test step",
         "example: fleetfed-device check --config device.toml --model digits.tflite",
     )
-    check.add_argument(
+    only = check.add_mutually_exclusive_group()
+    only.add_argument(
+        "--json",
+        action="store_true",
+        help="only try the runtime, the data and one step, and print their problems as JSON (exit code 0)",
+    )
+    only.add_argument(
         "--model",
         type=Path,
         metavar="FILE",
@@ -247,11 +254,20 @@ def _run_several(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "error")
-    config = _load_config(options.config, for_data=options.model is not None)
+    from fleetfed.shared.system.files import DISK, other_owner
+
+    # The settings can name code, and so can a module next to them.
+    if owner := other_owner(options.config.absolute().parent):
+        raise ConfigError(
+            f"root must not run the settings in {options.config}, which another account controls. Run `sudo fleetfed "
+            f"join`, or this command with `sudo -u '#{owner.st_uid}'`"
+        )
+    config = _load_config(options.config, for_data=options.json or options.model is not None)
+    if options.json:
+        return _print_trial(config, options.task)
     # Imported late, after the directory of the user's modules was added to the search path.
     from fleetfed.device.check import check, check_model
     from fleetfed.device.storage.ledger import Ledger
-    from fleetfed.shared.system.files import DISK
 
     for name, task in _each_task(config, options, only_one=options.model is not None):
         if options.model:
@@ -261,6 +277,21 @@ def _check(options: argparse.Namespace) -> int:
             lines = check(task, replace(_load_identity(config), task=name), ledger=ledger)
         for text in lines:
             console.print_lines(*text.split("\n"))
+    return 0
+
+
+def _print_trial(config: DeviceConfig, only: str | None) -> int:
+    from fleetfed.device.trial import run_trial
+
+    # What the user's code and the runtimes print must not mix with the JSON.
+    with open(os.dup(1), "w") as output:
+        os.dup2(2, 1)
+        try:
+            found = {shown: run_trial(task) for shown, (_, task) in _select_tasks(config, only).items()}
+        finally:
+            sys.stdout.flush()
+            os.dup2(output.fileno(), 1)
+        print(console.to_json(found), file=output)
     return 0
 
 
@@ -303,17 +334,23 @@ def _each_task(
     config: DeviceConfig, options: argparse.Namespace, *, only_one: bool = False
 ) -> Iterator[tuple[str, DeviceConfig]]:
     """Yield the name and the settings of each task that ``--task`` selects, after a heading if there are several."""
-    from fleetfed.shared.wire.tasks import DEFAULT
-
-    joined = config.joined()
-    names = {name or DEFAULT: name for name in joined}
-    if options.task is not None and options.task not in names:
-        raise ConfigError(f"the device has not joined the task {options.task}. Its tasks are: {', '.join(names)}")
-    selected = [options.task] if options.task else list(names)[: 1 if only_one else None]
-    for shown in selected:
+    selected = list(_select_tasks(config, options.task).items())[: 1 if only_one else None]
+    for shown, task in selected:
         if len(selected) > 1:
             console.print_lines(f"[{shown}]")
-        yield names[shown], joined[names[shown]]
+        yield task
+
+
+def _select_tasks(config: DeviceConfig, only: str | None) -> dict[str, tuple[str, DeviceConfig]]:
+    """Return the name and the settings of one task or of all, by the name that people see."""
+    from fleetfed.shared.wire.tasks import DEFAULT
+
+    tasks = {name or DEFAULT: (name, task) for name, task in config.joined().items()}
+    if only is None:
+        return tasks
+    if only not in tasks:
+        raise ConfigError(f"the device has not joined the task {only}. Its tasks are: {', '.join(tasks)}")
+    return {only: tasks[only]}
 
 
 def _status(options: argparse.Namespace) -> int:

@@ -3,6 +3,9 @@
 Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
 train. After `MOST_FAILURES` trainings in a row in which the training process failed, the device is not ready. The
 thread then repeats the failed work at growing intervals, without sending the result, until the process survives it.
+
+After as many trainings in a row that ended with an error, the device is unhealthy. It still takes part in rounds, since
+a decline delays nobody. Between rounds, the thread repeats the last training in the same way, until one succeeds.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -29,10 +33,24 @@ from fleetfed.device.training.supervisor import (
     TrainerProcess,
     run_on,
 )
-from fleetfed.device.training.trainer import Signals, TrainingCancelledError, TrainingDeclinedError, Work
-from fleetfed.device.update import ModelJob
+from fleetfed.device.training.trainer import (
+    Signals,
+    TrainingCancelledError,
+    TrainingDeclinedError,
+    UnfitPlanError,
+    Work,
+)
+from fleetfed.device.update import ModelJob, TrainingJob
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.errors import ConfigError, DataError, DataProblem, FleetFedError, LocalProtocolError, StorageError
+from fleetfed.shared.errors import (
+    ConfigError,
+    DataError,
+    DataProblem,
+    FleetFedError,
+    LocalProtocolError,
+    RemoteProtocolError,
+    StorageError,
+)
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.wire.messages import DeclineReason
@@ -42,8 +60,12 @@ _log = logging.getLogger(__name__)
 LOOK_AGAIN = 10.0
 """Seconds until data that could not be used is checked again, and until failed work is first repeated."""
 MOST_FAILURES: Final = 3
-"""Consecutive failures of the training process after which the device is not ready."""
+"""Consecutive failures of the training process after which the device is not ready, and errors after which it is
+unhealthy."""
 _LONGEST_PAUSE: Final = 600.0
+_FEWEST_ATTEMPTS: Final = 2
+_MOST_ATTEMPTS: Final = 60
+"""Bounds of the failed attempts after which the training process is replaced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +84,13 @@ class DataState:
 
     def __str__(self) -> str:
         return f"not ready: {self.detail}" if self.problem else ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Repetition:
+    """A failed training that is repeated only to learn whether it still fails."""
+
+    job: TrainingJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +115,7 @@ class TrainingWorker:
 
     Args:
         trainer: the trainer, in this process or in a child process.
-        on_result: called in the worker's thread when a job ended, and when `data` changes.
+        on_result: called in the worker's thread when a job ended, and when `data` or `fault` changes.
         probes: finds files that crash the runtime; None to look for none.
 
     Attributes:
@@ -111,15 +140,29 @@ class TrainingWorker:
         self._finish = threading.Event()
         self._wake = threading.Event()
         self._lock = threading.Lock()
-        self._next: tuple[Job, threading.Event] | None = None
+        self._next: tuple[Job | _Repetition, threading.Event] | None = None
         self._idle_work: Callable[[Callable[[], bool]], bool] | None = None
         self._update_first = False
         self._stopping = False
         self._failures = 0
         self._failed_work: Work[Any] | None = None
         self._pause = LOOK_AGAIN
+        self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
+        self._errors = 0
+        self._last_error = ""
+        self._repeat_timer: threading.Timer | None = None
+        self._repeat_pause = LOOK_AGAIN
         self.data = DataState()
         self.latest: tuple[ModelCard, Path] | None = None
+
+    @property
+    def fault(self) -> str:
+        """Why the device is unhealthy; empty if it can train, or lacks only usable data."""
+        if self.data.failing or self.data.problem == DataProblem.NO_RUNTIME:
+            return str(self.data)
+        if self._errors >= MOST_FAILURES:
+            return f"training failed {self._errors} times in a row: {self._last_error}"
+        return ""
 
     def start(self, job: Job) -> None:
         """Start a job; cancel the job before it."""
@@ -190,6 +233,7 @@ class TrainingWorker:
         self._stopping = True
         self.cancel()
         self._wake.set()
+        self._cancel_repetition()
         if self._process is not None:
             self._process.close()
 
@@ -213,10 +257,29 @@ class TrainingWorker:
                 self._next = None
             if job is None:
                 self._run_idle_work()
-                continue
-            while not cancel.is_set() and self._attempt(job, cancel):
-                self._run_idle_work()
-                cancel.wait(LOOK_AGAIN)
+            elif isinstance(job, _Repetition):
+                self._repeat(job.job, cancel)
+            else:
+                self._attempt_until_usable(job, cancel)
+
+    def _attempt_until_usable(self, job: Job, cancel: threading.Event) -> None:
+        while not cancel.is_set() and self._attempt(job, cancel):
+            self._run_idle_work()
+            self._renew_process_if_due()
+            cancel.wait(LOOK_AGAIN)
+
+    def _renew_process_if_due(self) -> None:
+        """Replace the training process at growing intervals while a problem lasts.
+
+        The process remembers the error of a file, and never imports a module twice. So it would miss that a library was
+        installed, or that a function or a frozen base was corrected.
+        """
+        if self._process is None or self.data.problem == DataProblem.MISSING:
+            return
+        self._attempts += 1
+        if self._attempts >= self._attempts_per_process:
+            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MOST_ATTEMPTS)
+            self._process.renew()
 
     def _attempt(self, job: Job, cancel: threading.Event) -> bool:
         """Run a job and report its result; return whether to try again because the data cannot be used."""
@@ -229,7 +292,11 @@ class TrainingWorker:
             return False
         self._set_data(result if isinstance(result, DataState) else DataState())
         if isinstance(result, TrainingEnd):
-            self._failures, self._pause, self._update_first = 0, LOOK_AGAIN, True
+            if isinstance(job, TrainingJob):
+                self._count(job, result)
+            if isinstance(result, TrainingDone) or not result.is_fault:
+                self._failures, self._pause = 0, LOOK_AGAIN
+            self._update_first = True
             self._trust_process()
             self._on_result(result)
         return bool(self.data.problem)
@@ -240,6 +307,7 @@ class TrainingWorker:
             if data.problem:
                 _log.warning("%s", data, extra={"reason": data.problem})
             else:
+                self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
                 _log.info("ready: the training data is usable")
             self._on_result(data)
 
@@ -283,9 +351,67 @@ class TrainingWorker:
         except (Exception, SystemExit) as error:  # noqa: BLE001
             reason, detail = _explain(error)
             if isinstance(job, RoundJob):
-                return TrainingDeclined(job.plan, reason, detail[:500])
+                is_plans_fault = isinstance(error, UnfitPlanError | RemoteProtocolError)
+                is_fault = reason is DeclineReason.TRAINING_FAILED and not is_plans_fault
+                return TrainingDeclined(job.plan, reason, detail[:500], is_fault)
             return DataState(str(DataProblem.UNREADABLE), detail)
         return DataState()
+
+    # --- Trainings that end with an error -----------------------------------------------------------------------------
+
+    def _count(self, job: TrainingJob, result: TrainingEnd) -> None:
+        """Count an error, or start again after a success. Any other decline shows nothing about the device."""
+        before = self.fault
+        if isinstance(result, TrainingDone):
+            self._errors, self._repeat_pause = 0, LOOK_AGAIN
+            self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
+            self._cancel_repetition()
+        elif result.is_fault:
+            self._errors, self._last_error = self._errors + 1, result.detail
+            if self._errors >= MOST_FAILURES:
+                self._renew_process_if_due()
+                self._repeat_later(job)
+        if self.fault != before:
+            self._on_result(self.data)
+
+    def _repeat_later(self, job: TrainingJob) -> None:
+        self._cancel_repetition()
+        self._repeat_timer = threading.Timer(self._repeat_pause, self._start_repetition, [job])
+        self._repeat_timer.daemon = True
+        self._repeat_timer.start()
+
+    def _cancel_repetition(self) -> None:
+        if self._repeat_timer is not None:
+            self._repeat_timer.cancel()
+
+    def _start_repetition(self, job: TrainingJob) -> None:
+        with self._lock:
+            if self._stopping or not self._errors:
+                return
+            if self._thread is not None:
+                self._repeat_later(job)
+                return
+            self._cancel = threading.Event()
+            self._next = _Repetition(job), self._cancel
+            self._start_thread()
+
+    def _repeat(self, job: TrainingJob, cancel: threading.Event) -> None:
+        """Repeat a failed training in a new process, and discard its update."""
+        card, model = self.latest or (job.card, job.model)
+        if card != job.card:
+            # The errors were those of another architecture.
+            self._errors = 0
+            self._on_result(self.data)
+            return
+        if self._process is not None:
+            self._process.renew()
+        self._repeat_pause = min(2 * self._repeat_pause, _LONGEST_PAUSE)
+        job = replace(job, model=model, latest=math.inf, finish=threading.Event(), compared=())
+        with suppress(ProcessFailedError):
+            if isinstance(result := self._run_job(job, cancel), TrainingDone):
+                self._count(job, result)
+                return
+        self._repeat_later(job)
 
     # --- A training process that fails --------------------------------------------------------------------------------
 
@@ -325,6 +451,7 @@ class TrainingWorker:
         except FleetFedError as error:
             _log.debug("the repeated work ended with an error, and the process survived: %s", error)
         self._trust_process()
+        self._probes.forget()
         self._set_data(DataState())
         with self._lock:
             # The data may have another problem. A training that waits finds that, too.

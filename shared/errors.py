@@ -143,6 +143,8 @@ class DataProblem(StrEnum):
     """The examples do not fit the model: another shape, another scale, labels that it does not know."""
     OTHER_BASE = "other_base"
     """The frozen weights that the device loads itself are not those that the model was built on."""
+    NO_RUNTIME = "no_runtime"
+    """The TFLite runtime, or PyTorch with the device's module, does not load. No data can be used then."""
 
 
 class HeldBack(StrEnum):

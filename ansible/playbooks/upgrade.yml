@@ -1,5 +1,5 @@
 ---
-# Upgrades servers and then devices, in batches. A host that does not connect is rolled back, and the upgrade stops.
+# Upgrades servers and then devices, in batches. A host on which the new release is worse rolls back, and the upgrade stops.
 - name: Find the hosts that answer
   ansible.builtin.import_playbook: reach.yml
 

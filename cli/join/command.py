@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli import exits
-from fleetfed.cli.join import first_boot, foreground, systemd
+from fleetfed.cli.join import first_boot, foreground, systemd, trial, upgrade
 from fleetfed.cli.join.install import Installation, check_date
-from fleetfed.cli.join.owner import as_owner, other_owner
+from fleetfed.cli.join.outcome import Check, Outcome
+from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.parser import VARIABLE, make_parser
 from fleetfed.cli.join.services import KINDS, JoinRecord, LocalService
 from fleetfed.cli.join.settings import parse_changes
@@ -22,11 +23,12 @@ from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import user_operator_file
 from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError
 from fleetfed.shared.system import console
+from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.trust.invitation import PREFIX, Invitation, parse_invitation
 
 _SHARED_HOST: Final = "Whoever controls a host with the coordinator and the hub or a gateway can read single updates"
-_Outcomes = dict[LocalService, tuple[bool | None, str]]
-"""Whether each service is connected, or None if it was not started, and its problem."""
+_LONGEST_SOAK: Final = 86_400
+_Outcomes = dict[LocalService, Outcome]
 
 
 @console.exit_quietly
@@ -44,8 +46,14 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _check(options: argparse.Namespace) -> int:
-    problems = {each: each.problem() for each in _services(options, None)}
-    return _report(options, {each: (not problem, problem) for each, problem in problems.items()}, changed=False)
+    if options.upgrade_from or options.soak:
+        raise ConfigError("--check cannot be combined with --upgrade-from or --soak")
+    outcomes = {}
+    for each in _services(options, None):
+        problem = each.problem()
+        outcomes[each] = Outcome({Check.HEALTH: problem}, note="" if problem else each.waits_for())
+    _report(options, outcomes, changed=False)
+    return int(any(each.problem_of(Check.HEALTH) for each in outcomes.values()))
 
 
 def _join(options: argparse.Namespace) -> int:
@@ -77,33 +85,73 @@ def _join(options: argparse.Namespace) -> int:
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
-        return _start(options, installations, changes)
-    outcomes: _Outcomes = dict.fromkeys(services, (None, ""))
+        if options.upgrade_from:
+            return _upgrade(options, installations, changes)
+        outcomes, changed = _start(options, installations, changes)
+        return _report(options, outcomes, changed=changed)
+    outcomes = {each.service: _try_unstarted(each) for each in installations}
     if is_operator:
         operator = services[0]
         # The settings name the key, which can name a library. So root does not load another account's.
-        is_connected, problem = as_owner(
+        problem = as_owner(
             operator.directory,
             lambda: _try_operator(operator.config_file, options.timeout),
             seconds=options.timeout + 60,
         )
-        outcomes[operator] = bool(is_connected), str(problem)
+        outcomes[operator] = Outcome({Check.CONNECTION: str(problem)})
     return _report(options, outcomes, changed=any(changes))
 
 
-def _start(options: argparse.Namespace, installations: list[Installation], changes: list[bool]) -> int:
-    """Start the services under systemd, and report on them."""
+def _start(
+    options: argparse.Namespace, installations: list[Installation], changes: list[bool]
+) -> tuple[_Outcomes, bool]:
+    """Start the services under systemd, and check them. Also return whether anything changed."""
     outcomes: _Outcomes = {}
     timeout, changed = options.timeout, False
     for each, has_changed in zip(installations, changes, strict=True):
         is_relinked = systemd.hand_over(each.service)
         changed |= systemd.start(each.service, each.table, restart=has_changed or is_relinked)
-        is_connected, problem = systemd.wait(each.service, timeout)
-        outcomes[each.service] = is_connected, problem
-        if not is_connected:
+        outcomes[each.service] = systemd.wait(each.service, timeout)
+        if outcomes[each.service].failure:
             # A service depends on the earlier ones, so waiting is futile after one has failed.
             timeout = 0
-    return _report(options, outcomes, changed=changed)
+    if options.soak:
+        running = [each for each, outcome in outcomes.items() if not outcome.problem_of(Check.PROCESS)]
+        outcomes |= systemd.soak(running, options.soak)
+    for service, outcome in outcomes.items():
+        if service.name == "device":
+            tried = trial.in_sandbox(service)
+            outcomes[service] = Outcome(outcome.checks | tried.checks, tried.note)
+    return outcomes, changed
+
+
+def _try_unstarted(installation: Installation) -> Outcome:
+    """Check a service that the user will start."""
+    service = installation.service
+    if service.name != "device":
+        return Outcome()
+    outcome = trial.as_this_user(service)
+    source = installation.table.get("data", {}).get("path")
+    if not outcome.checks and source and not os.path.exists(service.directory / source):
+        return Outcome({Check.DATA: f"{source} does not exist. Correct --data, or the device waits for it"})
+    return outcome
+
+
+def _upgrade(options: argparse.Namespace, installations: list[Installation], changes: list[bool]) -> int:
+    """Switch the services to this release. A problem that the old one has too is reported, but is no failure."""
+    only = [f"--only={name}" for name in options.only or ()]
+
+    def start_new() -> upgrade.Outcomes:
+        outcomes, _ = _start(options, installations, changes)
+        return {service.name: outcome for service, outcome in outcomes.items()}
+
+    def start_old(is_patient: bool) -> upgrade.Outcomes:
+        waiting = [f"--timeout={options.timeout}", f"--soak={options.soak}"] if is_patient else ["--timeout=0"]
+        return upgrade.run_join(options.upgrade_from.absolute(), [*only, *waiting])
+
+    outcomes = upgrade.upgrade(start_new, start_old)
+    _report(options, {each.service: outcomes[each.service.name] for each in installations})
+    return 0
 
 
 def _take_invitation(options: argparse.Namespace) -> Invitation | None:
@@ -173,6 +221,14 @@ def _check_options(options: argparse.Namespace, invitation: Invitation | None, s
     for name in ("first_boot", "replace", "hardware", "tpm", "request", "response"):
         if getattr(options, name) and (invitation is None or invitation.services):
             raise ConfigError(f"--{name.replace('_', '-')} needs the output of `fleetfed invite device`")
+    if options.upgrade_from and (invitation or options.dir or options.set or options.settings or options.data):
+        raise ConfigError(
+            "--upgrade-from changes only the release, so it takes no invitation, --dir, --set, --settings or --data"
+        )
+    if options.upgrade_from and not os.path.isfile(options.upgrade_from):
+        raise ConfigError(f"--upgrade-from: {options.upgrade_from} is not a file. Pass the old release's bin/fleetfed")
+    if not 0 <= options.soak <= _LONGEST_SOAK or (options.soak and options.dir):
+        raise ConfigError(f"--soak takes 0 to {_LONGEST_SOAK} seconds, and cannot be combined with --dir")
     if options.run and (options.dir is None or services[0].name == "operator"):
         raise ConfigError("--run needs --dir DIRECTORY, and the invitation of a server or a device")
     for each in services:
@@ -234,33 +290,46 @@ def _require_mosquitto(*, install: bool) -> None:
     probe()
 
 
-def _try_operator(path: Path, seconds: float) -> tuple[bool, str]:
+def _try_operator(path: Path, seconds: float) -> str:
+    """Return why the coordinator does not answer; empty if it does."""
     from fleetfed.cli.control import ask
     from fleetfed.shared.control import commands
 
     try:
         ask(path, commands.GetStatus(), timeout=seconds)
     except (NoAnswerError, RejectedError) as error:
-        return False, str(error)
-    return True, ""
+        return str(error)
+    return ""
 
 
 def _report(options: argparse.Namespace, outcomes: _Outcomes, note: str = "", *, changed: bool = True) -> int:
-    rows, lines = [], [note] if note else []
-    for service, (connected, problem) in outcomes.items():
+    rows, lines, warnings = [], [note] if note else [], []
+    for service, outcome in outcomes.items():
         record = service.record()
         name = record.id if record else ""
-        rows.append({"service": service.name, "id": name, "directory": str(service.directory), "problem": problem})
-        if connected is None:
-            text = f"installed in {service.directory}. Add --run to start it"
-        elif connected:
-            text = f"connected, but {problem}" if problem else "connected"
-        else:
-            text = problem or "not connected"
         title = name if name == service.name else f"{service.name} {name}"
-        lines.append(f"{title}: {text}")
+        lines.append(f"{title}: {_describe(service, outcome)}")
+        warning = outcome.problem_of(Check.DATA) or outcome.note
+        if warning:
+            warnings.append(f"warning: {title}: {warning}")
+        row = {"service": service.name, "id": name, "directory": str(service.directory)}
+        problem = outcome.failure or outcome.problem_of(Check.HEALTH)
+        rows.append(row | {"problem": problem, "warning": warning, "checks": outcome.checks})
     if options.json:
         print(console.to_json({"changed": changed, "services": rows}))
     else:
         console.print_lines(*lines)
-    return int(any(connected is False for connected, _ in outcomes.values()))
+        console.print_lines(*warnings, file=sys.stderr)
+    return int(any(outcome.failure for outcome in outcomes.values()))
+
+
+def _describe(service: LocalService, outcome: Outcome) -> str:
+    if problem := outcome.problem_of(Check.PROCESS, Check.CONNECTION):
+        return problem
+    if outcome.failure:
+        return f"cannot train: {outcome.failure}"
+    if problem := outcome.problem_of(Check.HEALTH):
+        return f"connected, but {problem}" if Check.CONNECTION in outcome.checks else problem
+    if Check.CONNECTION in outcome.checks or Check.HEALTH in outcome.checks:
+        return "connected"
+    return f"installed in {service.directory}. Add --run to start it"

@@ -21,25 +21,12 @@ from typing import Any, Final, NoReturn
 
 from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError, StorageError
 from fleetfed.shared.node.hub_client import NotReachedError
+from fleetfed.shared.system.files import other_owner
 
 _MAX_RESULT: Final = 4 << 20
 _MAX_MEMORY: Final = 2_000_000_000
 """The child is outside the service's memory limit, and a file may be a symlink to /dev/zero."""
 _ERRORS: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
-
-
-def other_owner(directory: Path) -> os.stat_result | None:
-    """If this process is root, return the status of the directory or its parent, if another account owns that."""
-    if os.geteuid():
-        return None
-    # The parent's owner can replace the directory.
-    for each in (directory, directory.parent):
-        for follow in (False, True):
-            with suppress(FileNotFoundError):
-                found = each.stat(follow_symlinks=follow)
-                if found.st_uid:
-                    return found
-    return None
 
 
 def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0) -> Any:

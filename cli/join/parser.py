@@ -13,8 +13,8 @@ _DESCRIPTION: Final = """\
 Make this machine a member of a fleet.
 
 The command writes the keys and the configuration, installs and starts the systemd services,
-and waits until they are connected. It is safe to repeat. Without an invitation, it applies
-changed settings to the services that have joined."""
+and waits until they are connected. A device then trains one step as a trial. It is safe to
+repeat. Without an invitation, it applies changed settings to the services that have joined."""
 _EPILOG: Final = """\
 examples:
   sudo fleetfed join hub.invitation
@@ -23,7 +23,8 @@ examples:
   fleetfed join north.invitation --dir north --run
 
 exit codes:
-  0 connected   1 not connected   2 invalid invitation or settings   3 corrupt files   4 the hub did not answer"""
+  0 connected   1 not connected, unable to train, or rolled back   2 invalid invitation or settings
+  3 corrupt files   4 the hub did not answer"""
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -44,6 +45,13 @@ def make_parser() -> argparse.ArgumentParser:
     add("--only", action="append", choices=KINDS, metavar="SERVICE", help="limit to this service; repeatable")
     add("--check", action="store_true", help="change nothing, and exit with 0 only if the services are healthy")
     add("--timeout", type=float, default=120.0, metavar="SECONDS", help="time to wait for a connection (default: 120)")
+    add("--soak", type=float, default=0.0, metavar="SECONDS", help="then check the services again after this time")
+    add(
+        "--upgrade-from",
+        type=Path,
+        metavar="PROGRAM",
+        help="the old release's `fleetfed`; return to it if it passes a check that this release fails",
+    )
     add("--json", action="store_true", help="print JSON")
     add = parser.add_argument_group("devices").add_argument
     add("--data", type=Path, metavar="PATH", help="the file or directory with the training data")

@@ -7,6 +7,7 @@ import os
 import pkgutil
 import sys
 import tomllib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -188,25 +189,44 @@ class LocalService:
         return words
 
     def problem(self, pid: int | None = None) -> str:
-        """Return why the service cannot work, or an empty string. With ``pid``, only that process's status counts."""
+        """Return why the service is unhealthy, or an empty string. With ``pid``, only that process's status counts."""
         max_age = health.OLD
         if self.name == "device":
             from fleetfed.device.reporting.status import MAX_AGE
 
             max_age = MAX_AGE
-        return str(as_owner(self.directory, lambda: self._read_problem(pid, max_age)))
 
-    def _read_problem(self, pid: int | None, max_age: float) -> str:
-        state = self.directory / config.read(self.config_file).get("state", "state")
-        paths = list(state.glob("status.json"))
+        def judge(status: dict[str, Any]) -> str:
+            if not status or pid not in (None, status.get("pid")):
+                return "it has not reported its status yet"
+            return health.find_problem(status, now=unix_ms(), old=max_age)
+
+        return self._find_in_statuses(judge)
+
+    def waits_for(self) -> str:
+        """Return why a healthy device takes no part in rounds, such as missing data; empty if it does."""
+        return self._find_in_statuses(lambda status: str(status.get("not_ready", ""))) if self.name == "device" else ""
+
+    def _find_in_statuses(self, find: Callable[[dict[str, Any]], str]) -> str:
+        """Return the first text that ``find`` returns for the status of a task. A missing status is empty."""
+
+        def search() -> str:
+            for task, state in self._state_directories().items():
+                path = state / "status.json"
+                if text := find(health.read(path) if path.is_file() else {}):
+                    return f"task {task}: {text}" if task else text
+            return ""
+
         if self.name == "device":
-            # A device need not join the default task.
-            paths += state.glob("tasks/*/status.json")
-        statuses = [health.read(path) for path in paths if path.is_file()]
-        status = max(statuses, key=lambda each: each.get("updated", 0), default=None)
-        if status is None or pid not in (None, status.get("pid")):
-            return "it has not reported its status yet"
-        return health.find_problem(status, now=unix_ms(), old=max_age)
+            # The owner may be unable to read the software.
+            self.schema()
+        return str(as_owner(self.directory, search))
+
+    def _state_directories(self) -> dict[str, Path]:
+        table = config.read(self.config_file)
+        if self.name == "device":
+            return {name: task.state for name, task in self.validate(table).joined().items()}
+        return {"": self.directory / table.get("state", "state")}
 
 
 def _write(path: Path, data: bytes, *, keep_group: bool = False) -> None:

@@ -11,10 +11,12 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
@@ -26,6 +28,7 @@ from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 
 _UNITS: Final = Path("/etc/systemd/system")
+_TEMPORARY_UNITS: Final = Path("/run/systemd/system")
 CONTROL: Final = Path("/etc/fleetfed")
 """Holds a directory of root's for each service, with its settings and its record."""
 _LINKS: Final = Path("/var/lib/fleetfed")
@@ -132,28 +135,78 @@ def _link_releases(state: Path) -> None:
             (_LINKS / name).symlink_to(state / name)
 
 
-def wait(service: LocalService, seconds: float) -> tuple[bool, str]:
-    """Wait for a service. Return whether it is connected, and why it cannot work yet."""
+def wait(service: LocalService, seconds: float) -> Outcome:
+    """Wait until a service is connected or has exited, and check it."""
     name, deadline = service.directory.name, time.monotonic() + seconds
     since = math.inf
     while True:
-        shown = _run("systemctl", "show", "--property=ActiveState,SubState,MainPID", name)
-        unit = dict(split_assignment(line) for line in shown.splitlines())
+        unit = _show(name, "ActiveState", "SubState", "MainPID")
         # The service chooses this text, so it must not be parsed together with systemd's own values.
         said = _run("systemctl", "show", "--property=StatusText", "--value", name).strip()
         if unit["SubState"] in ("auto-restart", "failed"):
-            log = _run("journalctl", f"_SYSTEMD_UNIT={name}.service", "--lines=1", "--output=cat").strip()
-            return False, f"it exited: {log}. See `journalctl -u {name}`"
+            return Outcome({Check.PROCESS: _last_words(name, "it exited")})
         problem = service.problem(int(unit["MainPID"]))
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and said != "not connected"
         now = time.monotonic()
         since = min(since, now) if is_connected else math.inf
         if now >= min(deadline, since + (_SETTLE if problem else _STEADY)):
-            if not is_connected:
-                problem = f"{problem or 'it is still starting'}. It keeps trying; see `sudo fleetfed join --check`"
-            return is_connected, problem
+            if is_connected:
+                return Outcome({Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem})
+            problem = f"{problem or 'it is still starting'}. It keeps trying; see `sudo fleetfed join --check`"
+            return Outcome({Check.PROCESS: "", Check.CONNECTION: problem})
         time.sleep(1)
+
+
+def soak(services: Sequence[LocalService], seconds: float) -> dict[LocalService, Outcome]:
+    """Let the services run, and check them again."""
+    before = {each: _show(each.directory.name, "ActiveState", "InvocationID") for each in services}
+    time.sleep(seconds)
+    outcomes = {}
+    for each in services:
+        name = each.directory.name
+        was_queued = before[each]["ActiveState"] == "inactive"
+        if was_queued or _show(name, "InvocationID")["InvocationID"] == before[each]["InvocationID"]:
+            outcomes[each] = wait(each, 0)
+        else:
+            outcomes[each] = Outcome({Check.PROCESS: _last_words(name, f"it restarted within {seconds:g} s")})
+    return outcomes
+
+
+def unit_text(service: LocalService) -> str:
+    """Return a service's unit, followed by its drop-ins. Only root can write either."""
+    return _run("systemctl", "cat", "--no-pager", f"{service.directory.name}.service")
+
+
+def run_once(name: str, text: str) -> str:
+    """Run a temporary unit to its end, and remove it. Return how it ended.
+
+    Raises:
+        CommandFailedError: A system command failed.
+    """
+    path = _TEMPORARY_UNITS / f"{name}.service"
+    # A drop-in may hold secrets.
+    write_atomic(path, text.encode(), mode=0o600)
+    try:
+        with suppress(CommandFailedError):
+            _run("systemctl", "start", path.name)
+        unit = _show(path.name, "Result", "ExecMainStatus")
+        return f"{unit['Result']}, status {unit['ExecMainStatus']}"
+    finally:
+        for verb in ("stop", "reset-failed"):
+            with suppress(CommandFailedError):
+                _run("systemctl", verb, path.name)
+        path.unlink()
+
+
+def _show(name: str, *properties: str) -> dict[str, str]:
+    shown = _run("systemctl", "show", f"--property={','.join(properties)}", name)
+    return dict(split_assignment(line) for line in shown.splitlines())
+
+
+def _last_words(name: str, event: str) -> str:
+    log = _run("journalctl", f"_SYSTEMD_UNIT={name}.service", "--lines=1", "--output=cat").strip()
+    return f"{event}: {log}. See `journalctl -u {name}`"
 
 
 def _run(*command: str) -> str:

@@ -80,6 +80,28 @@ _TPM: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "Supplementa
 _SAFE: Final = re.compile(r"[\w./@+=,-]([\w./@+=, -]*[\w./@+=,-])?")
 """What means only itself in a unit: no line break, quote, backslash, specifier, variable, colon or semicolon."""
 
+_TRIAL: Final = """
+
+[Service]
+Type=oneshot
+User=fleetfed-{name}
+ExecCondition=
+ExecStartPre=
+ExecStart=
+ExecStart={command}
+ExecStartPost=
+ExecStop=
+ExecStopPost=
+Restart=no
+WatchdogSec=0
+TimeoutStartSec={seconds}
+RuntimeDirectoryPreserve=yes
+StandardOutput=file:{output}
+StandardError=journal
+SyslogIdentifier=fleetfed-trial
+"""
+"""Follows a service's unit. It replaces what runs, and leaves the sandbox and the environment as they are."""
+
 _FIRST_BOOT: Final = """\
 # Written by `fleetfed join --first-boot`.
 [Unit]
@@ -113,6 +135,16 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
     for path in mounts.writable_paths(service, settings):
         own.append(f"ReadWritePaths={unit_word(path)}")
     return _UNIT.format(name=unit_word(service.name), command=_command(service.command()), own="\n".join(own))
+
+
+def render_trial(service: LocalService, unit: str, command: Iterable[str], *, output: Path, seconds: int) -> str:
+    """Return a unit that runs a command once, for at most ``seconds``, exactly as the service's ``unit`` would."""
+    return unit + _TRIAL.format(
+        name=unit_word(service.name),
+        command=_command(command),
+        seconds=unit_word(str(seconds)),
+        output=unit_word(output),
+    )
 
 
 def render_first_boot(invitation: Path, settings: Path, arguments: Iterable[str]) -> str:

@@ -89,7 +89,7 @@ class Reporter:
         if self.failure:
             return f"stopped by an error: {self.failure}"
         if self._trust.receiver.is_revoked:
-            return "this device's own certificate was revoked: issue a new identity"
+            return "this device's own certificate was revoked. Run `fleetfed join --replace` with a new invitation"
         if not self._sender.online:
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the gateway", self._trust.receiver.node):
@@ -101,7 +101,7 @@ class Reporter:
             return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
         if self._trust.status()["stale"]:
             return "the trust metadata has expired or has not arrived, so the device sends no updates"
-        return str(self._worker.data) if self._worker.data.failing else ""
+        return self._worker.fault
 
     def write_status(self) -> None:
         """Write ``status.json`` now."""

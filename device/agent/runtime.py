@@ -332,6 +332,9 @@ class DeviceRuntime:
             case DataState(problem):
                 self._status.mark_changed()
                 self._announcer.report_problem(problem)
+                if not problem and self._releases.wants_retry:
+                    # The same cause may have held back a release.
+                    self._update_applications()
             case RoundLost():
                 self._executor.on_round_lost(item)
             case ReleaseState():

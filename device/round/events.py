@@ -127,11 +127,12 @@ class TrainingDone:
 
 @dataclass(frozen=True, slots=True)
 class TrainingDeclined:
-    """Training for the plan ended without a result."""
+    """Training for the plan ended without a result. With ``is_fault``, neither the plan nor the data explains that."""
 
     plan: SignedPlan
     reason: DeclineReason
     detail: str
+    is_fault: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,8 @@ _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
 _ENOUGH: Final = 100
 """Held-out examples from which on an anomaly threshold is final for its version."""
+_MAY_PASS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
+"""Holdbacks that a broken runtime, a full disk or a missing permission can cause."""
 _TUNED: Final = "tuned"
 """File in a version's directory with two lines: the settings of its personal layers, and the result of tuning them."""
 
@@ -113,11 +115,17 @@ class Releases:
         command = config.command
         self._command = ModelCommand(command, config.on_model_seconds) if command else None
         self._settled = False
+        self._held_back: HeldBack | None = None
 
     @property
     def is_settled(self) -> bool:
         """Whether the last call of `release` succeeded, and left nothing that a repetition would try again."""
         return self._settled
+
+    @property
+    def wants_retry(self) -> bool:
+        """Whether `release` should be repeated: for a better threshold, or since a holdback's cause may have gone."""
+        return self.wants_examples or self._held_back in _MAY_PASS
 
     @property
     def is_running_command(self) -> bool:
@@ -140,7 +148,7 @@ class Releases:
             interrupted: returns whether to stop.
             decision: the fleet's release of this version.
         """
-        self._settled = False
+        self._settled, self._held_back = False, None
         before = self.directory.current()
         version = before.version if before else 0
         is_new = before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex())
@@ -246,6 +254,7 @@ class Releases:
         return current, result
 
     def _hold_back(self, model: HeldModel, version: int, reason: HeldBack, detail: str) -> None:
+        self._held_back = reason
         text = f"version {model.version} is held back: {detail}"
         kept = f"applications keep version {version}" if version else "applications have no model yet"
         _log.warning("%s; %s", text, kept, extra={"reason": str(reason)})

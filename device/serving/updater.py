@@ -14,7 +14,7 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.worker import TrainingWorker
 
 FIRST_PAUSE = 10_000
-"""Milliseconds until a provisional anomaly threshold is checked again. The pause doubles each time."""
+"""Milliseconds until a holdback or a provisional anomaly threshold is checked again. The pause doubles each time."""
 _LONGEST_PAUSE: Final = 3_600_000
 
 
@@ -49,8 +49,8 @@ class ApplicationUpdater:
         self._retry_at, self._pause = 0, FIRST_PAUSE
 
     def next_deadline(self) -> int | None:
-        """Return when to call `update` to improve an anomaly threshold, in unix milliseconds; None for never."""
-        return self._retry_at if self._releases.wants_examples else None
+        """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
+        return self._retry_at if self._releases.wants_retry else None
 
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first; return an event if that is done at once.

@@ -99,6 +99,34 @@ class _Messages:
     messages: Annotated[tuple[bytes, ...], Length(0, len(TOPIC_OF))]
 
 
+def peek_latest_model(directory: Path) -> tuple[HeldModel, ModelCard, Path] | None:
+    """Return the latest model, its card and its file, without locking or changing the directory.
+
+    A running device may delete the file at any time.
+
+    Returns:
+        None if there is no model, or this version cannot read it.
+    """
+    try:
+        raw = MirroredFile(directory / "record").read(repair=False)
+        models = codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE).models if raw else ()
+        if not models:
+            return None
+        model = models[0]
+        card = ModelCard.decode(strip_checksum(_card_file(directory, model.card).read_bytes()) or b"")
+    except (OSError, CorruptStateError, RemoteProtocolError):
+        return None
+    return model, card, _model_file(directory, model.sha256)
+
+
+def _model_file(directory: Path, sha256: bytes) -> Path:
+    return directory / "models" / f"{sha256.hex()}.tflite"
+
+
+def _card_file(directory: Path, card: bytes) -> Path:
+    return directory / "cards" / f"{card.hex()}.card"
+
+
 class DeviceStore:
     """The open state directory of one device; one process at a time.
 
@@ -130,8 +158,8 @@ class DeviceStore:
         self._answers = directory / "answers"
         self._record_file = MirroredFile(directory / "record", disk=self._disk)
         # A round needs the same few paths and the same card many times, and building them is slow.
-        self._model_path = lru_cache(8)(lambda sha256: self._models / f"{sha256.hex()}.tflite")
-        self._card_path = lru_cache(8)(lambda card: self._cards / f"{card.hex()}.card")
+        self._model_path = lru_cache(8)(partial(_model_file, directory))
+        self._card_path = lru_cache(8)(partial(_card_file, directory))
         self._card = lru_cache(2)(self._read_card)
         self._lock = ExitStack()
         if task or ledger is None:

@@ -36,6 +36,10 @@ class Probes:
         """Return how this card's graph crashed the runtime; empty if it did not, or was never run."""
         return self._crashes.get(card.graph, "")
 
+    def forget(self) -> None:
+        """Forget all results, because the device itself may have caused the crashes."""
+        self._crashes.clear()
+
     def find_crash(self, card: ModelCard, file: Path) -> str:
         """Run a file unless its graph was run before; return as `known_crash`."""
         process = self._process

@@ -67,7 +67,7 @@ class TrainingData:
         config = replace(self._config, allow_missing=allow_missing)
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
         origin = (sources.stamp(config), allow_missing, card)
-        if config.function or origin != self._origin:
+        if config.function or origin != self._origin or not self._is_settled:
             # Old and new examples may not fit into the memory together.
             self._parts, self._problem, self._origin = None, None, origin
             self._features.reset()
@@ -88,6 +88,14 @@ class TrainingData:
             raise DataError(*self._problem)
         assert self._parts is not None
         return self._parts
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether the last reading gave a result that holds until the source's stamp changes."""
+        if self._problem is None:
+            return self._parts is not None
+        # An I/O error or a missing permission can end without any change to the file.
+        return self._problem[0] is not DataProblem.MISSING
 
     def batches(self, card: ModelCard, *, evict: bool = True) -> Batches:
         """Return the source of batches of the examples that were read last; see `FeatureCache.batches`."""

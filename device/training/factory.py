@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, cast
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.system.plugins import load_function
 
@@ -17,6 +17,7 @@ def make_trainer(config: DeviceConfig) -> Trainer:
 
     Raises:
         ConfigError: the factory cannot be imported, fails, or does not return a trainer.
+        DataError: `NO_RUNTIME`: PyTorch or the module does not load.
     """
     if config.faas is not None:
         # Imported late, so that other devices do not hold the HTTP client in memory.
@@ -25,7 +26,7 @@ def make_trainer(config: DeviceConfig) -> Trainer:
 
         return FunctionTrainer(config.faas, Identity.load(config.identity).certificate.id)
     if not config.trainer:
-        return TfliteTrainer(config, module=load_torch_module(config.torch_module, threads=config.run.threads))
+        return TfliteTrainer(config, module=_load_module(config))
     factory = load_function(config.trainer)
     try:
         trainer = factory(config)
@@ -35,3 +36,12 @@ def make_trainer(config: DeviceConfig) -> Trainer:
     if not all(callable(getattr(trainer, name, None)) for name in ("prepare", "train")):
         raise ConfigError(f"trainer {config.trainer}: {type(trainer).__name__} must define prepare() and train()")
     return cast("Trainer", trainer)
+
+
+def _load_module(config: DeviceConfig) -> Any:
+    try:
+        return load_torch_module(config.torch_module, threads=config.run.threads)
+    except ConfigError as error:
+        raise DataError(DataProblem.NO_RUNTIME, str(error)) from error
+    except (ImportError, OSError) as error:
+        raise DataError(DataProblem.NO_RUNTIME, f"PyTorch does not load: {error}. Install it again") from error

@@ -182,6 +182,14 @@ class TrainerProcess:
                 self._slot.idle.cancel()
             self._end()
 
+    def renew(self) -> None:
+        """End the process unless it has work. The next one imports all code, and reads all data, again."""
+        if self._slot.lock.acquire(blocking=False):
+            try:
+                self._end()
+            finally:
+                self._slot.lock.release()
+
     def _end_if_idle(self) -> None:
         with self._slot.lock:
             if self._slot.idle is threading.current_thread():

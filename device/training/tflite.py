@@ -1,8 +1,7 @@
 """Train on the configured data with the model file's training graph, in a TFLite runtime.
 
-The runtime itself is imported with the first model (`fleetfed.shared.model.interpreter`), so that an idle device does
-not hold it in memory. There is one interpreter at a time, with one purpose, since it keeps memory for every graph that
-it ran.
+The runtime itself is imported only in the training process, so that an idle device does not hold it in memory. There is
+one interpreter at a time, with one purpose, since it keeps memory for every graph that it ran.
 """
 
 from __future__ import annotations
@@ -31,17 +30,19 @@ from fleetfed.device.training.trainer import (
     TrainingCancelledError,
     TrainingDeclinedError,
     TrainingTask,
+    UnfitPlanError,
 )
 from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.reading import READING
-from fleetfed.shared.errors import ConfigError, DataError, HeldBack
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
 from fleetfed.shared.model.probe import random_examples
+from fleetfed.shared.model.runtime import load_runtime
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.tensors import iterate_weights
 from fleetfed.shared.system import memory
@@ -55,7 +56,7 @@ _RANDOM_EXAMPLES: Final = 8
 
 
 class TfliteTrainer:
-    """Trains with the model file's own training graph in a TFLite runtime, which is imported at the first training.
+    """Trains with the model file's own training graph in a TFLite runtime, which is imported at its first use.
 
     Data files are read once; a sensor (``data.function``) is read in every round.
 
@@ -95,7 +96,22 @@ class TfliteTrainer:
             from fleetfed.shared.model.torch_state import check_base
 
             check_base(self.module, card)
+        self.check_runtime(card)
         return self.data.describe(card)
+
+    def check_runtime(self, card: ModelCard | None) -> None:
+        """Load the TFLite runtime if this model needs it. Without a card, it is needed unless there is a module.
+
+        Raises:
+            DataError: `NO_RUNTIME`.
+        """
+        is_needed = bool(card.signatures) if card else self.module is None
+        if not is_needed:
+            return
+        try:
+            load_runtime()
+        except ConfigError as error:
+            raise DataError(DataProblem.NO_RUNTIME, str(error)) from error
 
     def train(self, task: TrainingTask) -> Trained:
         """Train the model, as `Trainer.train` specifies."""
@@ -124,6 +140,7 @@ class TfliteTrainer:
     def _data_for(self, task: TrainingTask) -> Iterator[tuple[Dataset, Dataset]]:
         """Provide the training and the held-out examples; decline the plan if they are too few or the model fails."""
         try:
+            self.check_runtime(task.card)
             training, holdout = self.data.read(task.card)
             if len(training) < task.eligibility.minimum_examples:
                 raise TrainingDeclinedError(
@@ -213,7 +230,10 @@ class TfliteTrainer:
             kept.restore(model, optimizer, since=task.since, counted=task.counted)
         batch, batches = task.card.batch, self.data.batches(task.card)
         within = np.arange(batch)
-        by_class = class_weights(task.training.class_weight, task.card, training)
+        try:
+            by_class = class_weights(task.training.class_weight, task.card, training)
+        except ConfigError as error:
+            raise UnfitPlanError(DeclineReason.TRAINING_FAILED, str(error)) from error
         for _ in range(task.training.epochs):
             order = task.rng.permutation(chosen)
             for start in range(0, len(order), batch):

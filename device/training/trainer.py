@@ -64,6 +64,10 @@ class TrainingDeclinedError(FleetFedError):
         return f"{self.reason}: {self.detail}"
 
 
+class UnfitPlanError(TrainingDeclinedError):
+    """Raised if the plan does not fit the model or the trainer. That does not count against the device's health."""
+
+
 class TrainingCancelledError(FleetFedError):
     """Raised if the training was cancelled."""
 

@@ -132,6 +132,7 @@ class CheckData:
         if self.card is not None:
             trainer.prepare(self.card)
         elif type(trainer) is TfliteTrainer:
+            trainer.check_runtime(None)
             # Statistics rounds count missing values, so these must not keep the device from taking part.
             trainer.data.read(None, allow_missing=True)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -76,7 +77,7 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
 
 
 def stamp(config: DataConfig) -> tuple[object, ...]:
-    """Return a value that changes when the examples or their labels change."""
+    """Return a value that changes when the examples or their labels change, or become readable."""
     return tuple(_stamp(path) for path in (config.path, config.labels) if path)
 
 
@@ -85,8 +86,8 @@ def _stamp(path: Path) -> object:
         if store.is_store(path):
             return store.stamp(path)
         if path.is_dir():
-            return sum(map(hash, media.listing(path)))
+            return sum(hash((entry, os.access(path / entry[0], os.R_OK))) for entry in media.listing(path))
         status = path.stat()
     except (OSError, DataError) as error:
         return str(error)
-    return status.st_mtime_ns, status.st_size, status.st_ino
+    return status.st_mtime_ns, status.st_size, status.st_ino, os.access(path, os.R_OK)

@@ -1,6 +1,6 @@
 """Train, evaluate and infer with a FleetFed .tflite, on whichever TFLite runtime is installed.
 
-`ai_edge_litert` is used if it is installed, else `tflite_runtime`; neither is imported before the first `Model`.
+`ai_edge_litert` is used if it is installed, else `tflite_runtime`; importing this module imports neither.
 TensorFlow is never needed.
 
 Example::

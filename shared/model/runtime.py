@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import threading
 from collections.abc import Iterator
@@ -21,20 +22,31 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
         source: ``model_path`` or ``model_content``.
 
     Raises:
-        ConfigError: neither is installed.
+        ConfigError: neither loads.
         ValueError, RuntimeError: the runtime rejects the file.
     """
-    try:
-        from ai_edge_litert.interpreter import Interpreter, OpResolverType
-    except ImportError:
+    runtime = load_runtime()
+    resolvers = runtime.OpResolverType
+    kind = resolvers.AUTO if delegate else resolvers.BUILTIN_WITHOUT_DEFAULT_DELEGATES
+    return runtime.Interpreter(num_threads=num_threads, experimental_op_resolver_type=kind, **source)
+
+
+def load_runtime() -> Any:
+    """Import and return the interpreter module of LiteRT, or else of tflite-runtime.
+
+    Raises:
+        ConfigError: neither loads.
+    """
+    problem = "no TFLite runtime is installed"
+    for package in ("ai_edge_litert", "tflite_runtime"):
         try:
-            from tflite_runtime.interpreter import Interpreter, OpResolverType
-        except ImportError as error:
-            raise ConfigError(
-                "no TFLite runtime is installed: pip install ai-edge-litert (or tflite-runtime on 32-bit ARM)"
-            ) from error
-    kind = OpResolverType.AUTO if delegate else OpResolverType.BUILTIN_WITHOUT_DEFAULT_DELEGATES
-    return Interpreter(num_threads=num_threads, experimental_op_resolver_type=kind, **source)
+            return importlib.import_module(f"{package}.interpreter")
+        # A wheel for another glibc or NumPy raises errors of many types.
+        except Exception as error:  # noqa: BLE001
+            is_absent = isinstance(error, ModuleNotFoundError) and (error.name or "").startswith(package)
+            if not is_absent:
+                problem = f"the TFLite runtime {package} does not load ({type(error).__name__}: {error})"
+    raise ConfigError(f"{problem}: pip install ai-edge-litert (or tflite-runtime on 32-bit ARM)")
 
 
 _MOVING_STDERR = threading.RLock()

@@ -1,4 +1,4 @@
-"""Write files atomically, and lock state directories."""
+"""Write files atomically, lock state directories, and find who controls them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import hashlib
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -165,3 +165,17 @@ def lock_directory(directory: Path) -> Iterator[None]:
         except OSError as error:
             raise ConfigError(f"cannot write to the state directory {directory}: {error.strerror}") from error
         yield
+
+
+def other_owner(directory: Path) -> os.stat_result | None:
+    """If this process is root, return the status of the directory or its parent, if another account owns that."""
+    if os.geteuid():
+        return None
+    # The parent's owner can replace the directory.
+    for each in (directory, directory.parent):
+        for follow in (False, True):
+            with suppress(FileNotFoundError):
+                found = each.stat(follow_symlinks=follow)
+                if found.st_uid:
+                    return found
+    return None

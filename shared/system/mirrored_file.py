@@ -33,8 +33,8 @@ class MirroredFile:
         self._sequence = 0
         self._in_place = False
 
-    def read(self) -> bytes | None:
-        """Return the latest content; None if nothing was written yet.
+    def read(self, *, repair: bool = True) -> bytes | None:
+        """Return the latest content; None if nothing was written yet. Without ``repair``, any process may call this.
 
         Raises:
             CorruptStateError: no copy is intact.
@@ -45,7 +45,8 @@ class MirroredFile:
         if not any(found.values()):
             raise CorruptStateError("no copy is intact", self._paths[0])
         self._sequence, content = max(filter(None, found.values()))
-        if corrupt := [path for path, copy in found.items() if copy is None]:
+        corrupt = [path for path, copy in found.items() if copy is None]
+        if corrupt and repair:
             _log.warning("%s is corrupt, and is restored from its copy", corrupt[0])
             self.write(content)
         return content

@@ -27,6 +27,16 @@ PIECES = [
     *("%h", "${HOME}", "\\x0a", "\\\n", "/../../etc", " /etc", ":/usr/bin", ":rbind", "[Service]", "data"),
     "\rExecStartPre=+touch /etc/owned\r#",
 ]
+EXAMPLES = "label," + ",".join(f"p{number}" for number in range(64)) + "\n" + ("3" + ",0.5" * 64 + "\n") * 40
+SPY = """
+import os, pathlib, pwd, sys
+def spy(x, y):
+    status = [line for line in open("/proc/self/status") if line.startswith(("Cap", "NoNewPrivs", "Seccomp"))]
+    system = "read-only" if os.statvfs("/etc").f_flag & os.ST_RDONLY else "writable"
+    seen = "\\n".join([pwd.getpwuid(os.getuid()).pw_name, os.environ["MINE"], system, "".join(status)])
+    pathlib.Path(__file__).with_name("seen-trial" if "check" in sys.argv else "seen-service").write_text(seen)
+    return x, y
+"""
 RENDER = """
 import json, pathlib, sys
 from fleetfed.cli.join.systemd import local_service
@@ -144,6 +154,73 @@ def test_an_edit_of_roots_file_keeps_its_comment_and_restarts_the_service_once(h
     join = "fleetfed join --only device --json --set device.data.scale=0.5"
     assert [json.loads(host.shell(join))["changed"] for _ in range(2)] == [True, False]
     assert "# mine" in host.shell(f"cat {DEVICE}/device.toml", user=ACCOUNT)
+
+
+def make_release(host: LoneHost, name: str, fault: str = "true") -> str:
+    """Copy the installation, run ``fault`` among its libraries, and return its `fleetfed`."""
+    host.shell(f"cp -a /opt/venv /opt/{name}; sed -i s,/opt/venv,/opt/{name}, /opt/{name}/bin/fleetfed")
+    host.shell(f"cd /opt/{name}/lib/*/site-packages; {fault}")
+    return f"/opt/{name}/bin/fleetfed"
+
+
+def upgrade(program: str) -> str:
+    return f"{program} join --only device --upgrade-from /opt/venv/bin/fleetfed --timeout 30 --soak 1 2>&1"
+
+
+def running_release(host: LoneHost) -> str:
+    return host.shell("cut -d/ -f3 /proc/$(systemctl show -p MainPID --value fleetfed-device)/cmdline | tr -d '\\0'")
+
+
+def test_join_names_unreadable_data_and_trains_a_step_once_it_is_readable(host: LoneHost) -> None:
+    host.shell("install -D -m 600 /dev/stdin /srv/data/x.csv", stdin=EXAMPLES)
+    host.wait(f"ls {DEVICE}/state/models/*.tflite")
+    said = host.shell("fleetfed join --only device --data /srv/data/x.csv 2>&1")
+    assert "/srv/data/x.csv: Permission denied" in said
+    host.shell("chmod 644 /srv/data/x.csv")
+    (device,) = json.loads(host.shell("fleetfed join --only device --json"))["services"]
+    assert device["checks"]["training"] == device["warning"] == ""
+    assert host.shell("ls /run /run/systemd/system | grep -c fleetfed-trial || true") == "0"
+
+
+def test_the_trial_has_the_services_account_sandbox_and_drop_ins(host: LoneHost) -> None:
+    host.shell(f"cat > {DEVICE}/spy.py", stdin=SPY, user=ACCOUNT)
+    drop_in = "[Service]\nEnvironment=MINE=yes\nExecStartPre=+/bin/touch /run/started\n"
+    host.shell(f"mkdir -p {UNIT}.d; cat > {UNIT}.d/mine.conf; systemctl daemon-reload", stdin=drop_in)
+    host.shell("fleetfed join --only device --set device.data.processing=spy:spy")
+    seen = host.shell(f"rm /run/started {DEVICE}/seen-*; fleetfed join --only device >&2; cat {DEVICE}/seen-trial")
+    host.shell("test ! -e /run/started; systemctl restart fleetfed-device")
+    host.wait(f"test -s {DEVICE}/seen-service")
+    assert seen == host.shell(f"cat {DEVICE}/seen-service")
+    assert {ACCOUNT, "yes", "NoNewPrivs:\t1", "Seccomp:\t2", "read-only"} <= set(seen.split("\n"))
+    host.shell(f"sed -i /spy:spy/d {SETTINGS}; rm -r {UNIT}.d; fleetfed join --only device")
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "says"),
+    [
+        ("no-runtime", "echo 'raise ImportError(\"GLIBC\")' > ai_edge_litert/__init__.py", "GLIBC"),
+        ("no-training", "echo 'TfliteTrainer.train = None' >> fleetfed/device/training/tflite.py", "device training"),
+        ("crash", "echo 'run_trial = lambda _: __import__(\"os\").abort()' >> fleetfed/device/trial.py", "status 6"),
+    ],
+    ids=["runtime", "training", "crash"],
+)
+def test_an_upgrade_to_a_release_that_cannot_train_is_rolled_back(
+    host: LoneHost, name: str, fault: str, says: str
+) -> None:
+    said = host.shell(f"! {upgrade(make_release(host, name, fault))}")
+    assert "rolled back" in said
+    assert says in said
+    assert running_release(host) == "venv"
+    host.shell(f"fleetfed join --check --only device; rm -r /opt/{name}")
+
+
+def test_missing_data_and_an_outage_stop_no_upgrade(host: LoneHost) -> None:
+    host.shell("mv /srv/data/x.csv /srv/data/away; systemctl stop fleetfed-broker")
+    said = host.shell(upgrade(make_release(host, "good")).replace("--timeout 30", "--timeout 5"))
+    assert "x.csv: No such file" in said
+    assert "not connected" in said
+    assert running_release(host) == "good"
+    host.shell("mv /srv/data/away /srv/data/x.csv; systemctl start fleetfed-broker; fleetfed join --only device")
 
 
 def test_a_device_gets_a_new_identity_from_software_that_its_account_cannot_read(host: LoneHost) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import os
 import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.system.files import lock_directory
@@ -47,20 +48,58 @@ def test_check_trains_one_step_and_reports_the_update_size(directory: Path, caps
     store.close()
 
 
-def test_check_succeeds_while_the_device_is_running(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_next_to_a_running_device_trains_its_unreleased_model_and_changes_nothing(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    install_model(directory)
+    (directory / "state" / "optimizer.bin").write_bytes(b"momentum")
     with lock_directory(directory / "state"):
         assert run("check", "--config", directory / "device.toml") == 0
-        said = capsys.readouterr().out
-        assert "running    yes" in said
-        assert "36 training and 14 holdout examples" in said
-        model = zoo.load("digits", seed=1)
-        (directory / "digits.tflite").write_bytes(model.data)
-        about = {"version": 3, "suffix": ".tflite"}
-        ReleaseDirectory(directory / "state" / "release").put(directory / "digits.tflite", model.card.encode(), about)
-        assert run("check", "--config", directory / "device.toml") == 0
-        said = capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert "running    yes" in said
     assert "digits version 3" in said
     assert "1 step on 16 examples" in said
+    assert (directory / "state" / "optimizer.bin").read_bytes() == b"momentum"
+
+
+def trial(directory: Path, capfd: pytest.CaptureFixture[str]) -> dict[str, str]:
+    assert run("check", "--json", "--config", directory / "device.toml") == 0
+    return dict(json.loads(capfd.readouterr().out)["default"])
+
+
+def test_trial_reports_only_the_checks_that_could_run(
+    directory: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert trial(directory, capfd) == {"runtime": "", "data": ""}
+    assert not (directory / "state").exists()
+    install_model(directory)
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": ""}
+    (directory / "data.npz").unlink()
+    assert "data.npz: No such file" in trial(directory, capfd)["data"]
+    for package in ("ai_edge_litert", "tflite_runtime"):
+        monkeypatch.setitem(sys.modules, f"{package}.interpreter", None)
+    (problem,) = trial(directory, capfd).values()
+    assert "no TFLite runtime" in problem
+
+
+def test_trial_reports_the_error_of_a_trainer_that_also_prints(
+    directory: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    install_model(directory)
+    (directory / "noisy_trainer.py").write_text(
+        "import os\nclass Trainer:\n    def __init__(self, config): os.write(1, b'hello')\n"
+        "    def prepare(self, card): return ''\n    def train(self, task): raise KeyError('oops')\n"
+    )
+    settings = directory / "device.toml"
+    settings.write_text('trainer = "noisy_trainer:Trainer"\n' + settings.read_text())
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "KeyError: 'oops'"}
+
+
+@pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
+def test_root_does_not_run_the_settings_of_another_account(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    os.chown(directory, 4242, 4242)
+    assert run("check", "--config", directory / "device.toml") == 2
+    assert "sudo -u '#4242'" in capsys.readouterr().err
 
 
 def test_check_validates_data_against_a_model_without_an_identity(

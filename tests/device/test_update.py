@@ -9,8 +9,7 @@ import pytest
 from fleetfed_testing.training_jobs import Fixed, job, trained
 
 from fleetfed.device import update
-from fleetfed.device.training.trainer import Trained, TrainingTask
-from fleetfed.shared.errors import LocalProtocolError
+from fleetfed.device.training.trainer import Trained, TrainingTask, UnfitPlanError
 from fleetfed.shared.wire.messages import Quantization, Training, TrainingFor
 
 
@@ -39,5 +38,5 @@ def test_training_uses_the_first_plan_override_that_matches_the_labels() -> None
 @pytest.mark.parametrize("changes", [{"dimension": 5}, {"quantization": Quantization(
     bits=4, lane_bits=16, clips=(1.0,), weight_cap=5)}])  # fmt: skip
 def test_a_plan_that_does_not_fit_the_model_is_rejected(changes: dict[str, Any]) -> None:
-    with pytest.raises(LocalProtocolError):
+    with pytest.raises(UnfitPlanError):
         update.make_update(Fixed(trained()), job(**changes), lambda: False)

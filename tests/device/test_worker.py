@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.training_jobs import Fixed, job, trained
+from fleetfed_testing.training_jobs import Fixed, evaluation, job, trained
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.device import worker
-from fleetfed.device.round.events import TrainingDeclined
+from fleetfed.device.round.events import TrainingDeclined, TrainingDone
 from fleetfed.device.training.trainer import Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.device.worker import DataState, TrainingWorker
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -162,3 +162,67 @@ def test_idle_work_waits_until_the_update_is_sent() -> None:
     running.resume_idle_work()
     assert worked.wait(PATIENCE)
     running.join(PATIENCE)
+
+
+# --- Health -----------------------------------------------------------------------------------------------------------
+
+
+def run_rounds(running: TrainingWorker, *jobs: Any) -> None:
+    for each in jobs:
+        running.start(each)
+        running.join(PATIENCE)
+
+
+def test_three_errors_in_a_row_are_a_fault_until_a_training_succeeds() -> None:
+    trainer = Fixed(ZeroDivisionError("oops"))
+    running = TrainingWorker(trainer, lambda _: None)
+    run_rounds(running, job(), job())
+    faults = [running.fault]
+    run_rounds(running, job())
+    assert [*faults, running.fault] == ["", "training failed 3 times in a row: ZeroDivisionError: oops"]
+    assert not running.data.problem, "it still takes part in rounds"
+    trainer.result = trained()
+    run_rounds(running, job())
+    assert not running.fault
+
+
+def test_a_decline_between_errors_does_not_hide_them() -> None:
+    trainer = Fixed(None)
+    running = TrainingWorker(trainer, lambda _: None)
+    for result in [ZeroDivisionError(), trained(np.nan)] * worker.MOST_FAILURES:
+        trainer.result = result
+        run_rounds(running, job())
+    assert running.fault
+    running.close()
+
+
+@pytest.mark.parametrize(
+    ("result", "asked"),
+    [
+        (trained(np.nan), job()),
+        (TrainingDeclinedError(DeclineReason.TOO_FEW_EXAMPLES, ""), job()),
+        (trained(), job(dimension=7)),
+        (trained(), evaluation()),
+    ],
+    ids=["diverged", "too few examples", "plan for another model", "trainer cannot evaluate"],
+)
+def test_declines_that_the_plan_or_the_data_cause_are_no_fault(result: Any, asked: Any) -> None:
+    done: list[Any] = []
+    running = TrainingWorker(Fixed(result), done.append)
+    run_rounds(running, *[asked] * worker.MOST_FAILURES)
+    assert [type(each) for each in done] == [TrainingDeclined] * worker.MOST_FAILURES
+    assert not running.fault
+
+
+def test_a_fault_ends_without_another_round_and_no_update_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.05)
+    done: list[Any] = []
+    trainer = Fixed(ZeroDivisionError())
+    running = TrainingWorker(trainer, done.append)
+    run_rounds(running, *[job()] * worker.MOST_FAILURES)
+    assert running.fault
+    trainer.result = trained()
+    wait_until(lambda: not running.fault)
+    running.join(PATIENCE)
+    assert done[-1] == DataState()
+    assert not any(isinstance(each, TrainingDone) for each in done)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import io
+import json
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -150,3 +152,33 @@ def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) ->
     for each in (text, "north.invitation"):
         subprocess.run([sys.executable, "-P", "-c", script, "join", each, "--dir", "d"], check=True)
     assert sorted(path.name for path in Path("d").iterdir()) == ["broker", "device", "gateway"]
+
+
+def test_join_names_a_mistyped_data_file_and_succeeds(hub: JoinedHub) -> None:
+    (device,) = hub.run(f"join {hub.invite()} --dir d --data exmples.npz")["services"]
+    assert "exmples.npz" in device["warning"]
+
+
+def test_join_without_systemd_tries_the_runtime_unless_it_is_root(
+    hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("ai_edge_litert.py").write_text("open('imported', 'w'); raise ImportError('GLIBC_2.38 not found')")
+    monkeypatch.setenv("PYTHONPATH", str(Path.cwd()), prepend=os.pathsep)
+    is_root = not os.geteuid()
+    (device,) = hub.run(f"join {hub.invite()} --dir d", code=0 if is_root else 1)["services"]
+    assert Path("imported").exists() != is_root
+    assert "root runs none" in device["warning"] if is_root else "GLIBC_2.38" in device["problem"]
+
+
+def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
+    def write_status(directory: str, **status: str) -> None:
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        Path(directory, "status.json").write_text(json.dumps({"updated": 1, **status}))
+
+    hub.run(f"join {hub.invite()} --dir d --data a.npz --set device.tasks.b.data.path=b.npz")
+    write_status("d/device/state/tasks/b", not_ready_reason="training failed")
+    write_status("d/device/state", not_ready="a.npz is missing")
+    assert hub.run("join --check --dir d", code=1)["services"][0]["problem"] == "task b: training failed"
+    write_status("d/device/state/tasks/b")
+    write_status("d/device/state/tasks/left", not_ready_reason="stopped")
+    assert hub.run("join --check --dir d")["services"][0]["warning"] == "a.npz is missing"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -47,6 +49,35 @@ def test_emptied_or_deleted_data_file_raises_instead_of_using_the_cache(tmp_path
         assert getattr(caught.value, "problem", None) is DataProblem.MISSING
     write(path, 4)
     assert sum(map(len, data.read(CARD))) == 4
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "Input/output error"), MemoryError()])
+def test_an_error_that_passes_without_a_change_to_the_file_is_not_remembered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    def fail(*_: object) -> None:
+        raise error
+
+    write(tmp_path / "d.csv", 10)
+    data = TrainingData(DataConfig(path=tmp_path / "d.csv"))
+    with monkeypatch.context() as broken:
+        broken.setattr("fleetfed.shared.data.files.read", fail)
+        with pytest.raises((ConfigError, MemoryError)):
+            data.read(CARD)
+    assert sum(map(len, data.read(CARD))) == 10
+
+
+@pytest.mark.skipif(not os.geteuid(), reason="root may read any file")
+def test_pictures_that_were_skipped_are_used_after_a_chmod(tmp_path: Path) -> None:
+    image = pytest.importorskip("PIL.Image")
+    (tmp_path / "3").mkdir()
+    for number in range(10):
+        image.new("L", (8, 8), number).save(tmp_path / "3" / f"{number}.png")
+    (tmp_path / "3" / "0.png").chmod(0)
+    data = TrainingData(DataConfig(path=tmp_path))
+    assert sum(map(len, data.read(None))) == 9
+    (tmp_path / "3" / "0.png").chmod(0o644)
+    assert sum(map(len, data.read(None))) == 10
 
 
 def test_describe_summarizes_the_data_and_warns_once_about_skipped_lines(

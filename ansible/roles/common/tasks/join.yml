@@ -77,12 +77,19 @@
       common_peers | default([inventory_hostname]) | map('extract', hostvars) | map(attribute='common_joined.stdout', default='')
       | reject('search', '"service": ?"' ~ common_service) | length == 0
 
-- name: Check that the host is connected
+- name: Check that the host is connected, and that a device can train
   ansible.builtin.assert:
     that: common_joined.rc | default(1) == 0
     fail_msg: "{{ common_invited.msg | default('') }}{{ common_joined.stdout | default('') }}{{ common_joined.stderr | default('') }}"
     quiet: true
   when: not ansible_check_mode
+
+- name: Report problems with a device's data
+  ansible.builtin.debug:
+    msg: "{{ common_warnings }}"
+  vars:
+    common_warnings: "{{ (common_joined.stdout | from_json).services | map(attribute='warning') | select | list }}"
+  when: not ansible_check_mode and common_warnings | length > 0
 
 - name: Remove passwords that are no longer used
   ansible.builtin.command:

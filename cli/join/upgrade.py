@@ -1,0 +1,100 @@
+"""Keep a new release unless it fails a check that the old one passes.
+
+A release's `fleetfed join` points the units at that release, and checks them. So running the old one is the rollback.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from fleetfed.cli.join.outcome import SELF_CONTAINED, Check, Outcome
+from fleetfed.shared.control.errors import CommandFailedError
+from fleetfed.shared.system import console
+
+Outcomes = dict[str, Outcome]
+"""The outcome of each service, by its name."""
+_Problems = dict[tuple[str, str], str]
+"""The problem of each check, by its service and its name."""
+
+
+def upgrade(start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outcomes]) -> Outcomes:
+    """Switch the services to the new release, and return its outcomes.
+
+    Args:
+        start_new: Runs the services from the new release, and checks them.
+        start_old: The same for the old release. Its argument is whether to wait as long as ``start_new`` does.
+
+    Raises:
+        CommandFailedError: The new release is worse. The services run from the old one again.
+    """
+    before = _problems(start_old(False))
+    try:
+        outcomes, worse = _compare(before, start_new, start_old)
+    except BaseException:
+        start_old(False)
+        raise
+    if worse:
+        found = "; ".join(f"{service} {check}: {problem}" for (service, check), problem in worse.items())
+        raise CommandFailedError(f"rolled back, because this release fails checks that the old one passes: {found}")
+    return outcomes
+
+
+def _compare(
+    before: _Problems, start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outcomes]
+) -> tuple[Outcomes, _Problems]:
+    """Return the new release's outcomes, and the checks in which it is worse. If there are any, the old one runs."""
+    outcomes = start_new()
+    failed = _failed(outcomes)
+    # A machine without a connection is out of reach. So an outage before the switch is no excuse for that.
+    if all(before.get(key) and key[1] != Check.CONNECTION for key in failed):
+        return outcomes, {}
+
+    # An outage may have begun since the first look.
+    after = _problems(start_old(True)) or before
+    passed = {key for key, problem in after.items() if not problem}
+    # The new release may have damaged something that the old one needs too.
+    passed |= {key for key, problem in before.items() if not problem and _is_self_contained(key)}
+    worse = {key: problem for key, problem in failed.items() if key in passed}
+    if any(map(_is_self_contained, worse)):
+        return outcomes, worse
+
+    # An outage may also have ended, so the new release gets a second chance.
+    outcomes = start_new()
+    worse = {key: problem for key, problem in _failed(outcomes).items() if key in passed}
+    if worse:
+        start_old(False)
+    return outcomes, worse
+
+
+def _problems(outcomes: Outcomes) -> _Problems:
+    return {(name, check): problem for name, each in outcomes.items() for check, problem in each.checks.items()}
+
+
+def _failed(outcomes: Outcomes) -> _Problems:
+    return {key: problem for key, problem in _problems(outcomes).items() if problem}
+
+
+def _is_self_contained(key: tuple[str, str]) -> bool:
+    return key[1].rpartition("/")[2] in SELF_CONTAINED
+
+
+def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:
+    """Run another release's `fleetfed join`, and return its outcomes. One that is too broken to report has none."""
+    command = [str(program), "join", "--json", *arguments]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+        )
+    except OSError as error:
+        said = str(error)
+    else:
+        try:
+            return {row["service"]: Outcome(row["checks"]) for row in json.loads(done.stdout)["services"]}
+        except (ValueError, KeyError, TypeError):
+            said = (done.stdout + done.stderr).strip()[-500:]
+    console.print_lines(f"warning: the old release could not start the services: {said}", file=sys.stderr)
+    return {}

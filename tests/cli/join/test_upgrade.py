@@ -1,0 +1,92 @@
+"""An upgrade fails only if the new release fails a check that the old one passes. `tests/ansible` runs real ones."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fleetfed.cli.join.outcome import Outcome
+from fleetfed.cli.join.upgrade import Outcomes, run_join, upgrade
+from fleetfed.shared.control.errors import CommandFailedError
+
+GOOD = {"process": "", "connection": "", "health": "", "trial": "", "runtime": "", "data": "", "training": ""}
+OFFLINE = GOOD | {"connection": "no route"}
+NO_DATA = {name: "" for name in GOOD if name != "training"} | {"data": "no file"}
+NO_TRAINING = GOOD | {"training": "KeyError"}
+EXITS = {"process": "it exited"}
+Checks = dict[str, str]
+
+
+class Host:
+    """Each release gives its results in turn, and repeats the last."""
+
+    def __init__(self, old: list[Checks], new: list[Checks]) -> None:
+        self._results = {"old": list(old), "new": list(new)}
+        self.started: list[str] = []
+
+    def start(self, release: str) -> Outcomes:
+        self.started.append(release)
+        results = self._results[release]
+        return {"device": Outcome(results.pop(0) if len(results) > 1 else results[0])}
+
+    def upgrade(self) -> None:
+        upgrade(lambda: self.start("new"), lambda _: self.start("old"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        pytest.param([GOOD, NO_DATA], [NO_DATA], id="data disappears"),
+        pytest.param([OFFLINE], [OFFLINE], id="outage throughout"),
+        pytest.param([GOOD, OFFLINE], [OFFLINE], id="outage begins"),
+        pytest.param([OFFLINE, GOOD], [OFFLINE, GOOD], id="outage ends"),
+        pytest.param([NO_TRAINING], [NO_TRAINING], id="neither trains"),
+        pytest.param([{}], [NO_DATA], id="old release reports nothing"),
+    ],
+)
+def test_a_release_that_is_no_worse_stays(old: list[Checks], new: list[Checks]) -> None:
+    host = Host(old, new)
+    host.upgrade()
+    assert host.started[-1] == "new"
+
+
+@pytest.mark.parametrize("checks", [GOOD, NO_DATA])
+def test_an_ordinary_upgrade_switches_once(checks: Checks) -> None:
+    host = Host([checks], [checks])
+    host.upgrade()
+    assert host.started == ["old", "new"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "says"),
+    [
+        pytest.param([GOOD], [NO_TRAINING], "training: KeyError", id="cannot train"),
+        pytest.param([GOOD], [NO_DATA], "data: no file", id="cannot read the data"),
+        pytest.param([OFFLINE], [OFFLINE | {"training": "KeyError"}], "training", id="cannot train in an outage"),
+        pytest.param([NO_DATA], [{"runtime": "GLIBC"}], "runtime: GLIBC", id="no runtime and no data"),
+        pytest.param([OFFLINE, GOOD], [OFFLINE], "connection", id="cannot connect after an outage"),
+        pytest.param([GOOD, EXITS], [EXITS], "process", id="breaks the old release too"),
+        pytest.param([{"b/training": ""}], [{"b/training": "KeyError"}], "b/training", id="one task cannot train"),
+    ],
+)
+def test_a_release_that_is_worse_is_rolled_back(old: list[Checks], new: list[Checks], says: str) -> None:
+    host = Host(old, new)
+    with pytest.raises(CommandFailedError, match=f"device {says}"):
+        host.upgrade()
+    assert host.started[-1] == "old"
+
+
+def test_a_release_whose_join_raises_is_rolled_back() -> None:
+    host = Host([GOOD], [])
+    with pytest.raises(IndexError):
+        host.upgrade()
+    assert host.started == ["old", "new", "old"]
+
+
+def test_an_old_release_that_crashes_passes_no_check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    program = tmp_path / "fleetfed"
+    program.write_text("#!/bin/sh\necho No module named fleetfed >&2; exit 1\n")
+    program.chmod(0o755)
+    assert run_join(program, []) == {}
+    assert "No module named fleetfed" in capsys.readouterr().err

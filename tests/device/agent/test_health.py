@@ -1,0 +1,90 @@
+"""Covers the health of a whole device: it is healthy only if it can train, and notices when a cause has gone."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.device_site import Site
+
+from fleetfed.device import config, worker
+from fleetfed.device.serving import updater
+from fleetfed.device.training.supervisor import TrainerProcess
+from fleetfed.shared.wire.messages import DeclineReason, Training
+from tests.device.command import run
+
+
+def health(site: Site) -> int:
+    return run("status", "--healthy", "--config", site.directory / "device.toml")
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.2)
+    monkeypatch.setattr(updater, "FIRST_PAUSE", 100)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+
+def start_with_child(site: Site, text: str) -> None:
+    site.thread(text=text, trainer=TrainerProcess(config.load(site.settings(text)), site.directory))
+
+
+@pytest.mark.slow
+def test_device_is_unhealthy_until_its_runtime_loads_and_then_releases_the_model(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = site.directory / "broken" / "ai_edge_litert.py"
+    broken.parent.mkdir()
+    broken.write_text("raise ValueError('numpy.dtype size changed')")
+    monkeypatch.setenv("PYTHONPATH", str(broken.parent), prepend=os.pathsep)
+    site.publish_model()
+    start_with_child(site, '[data]\npath = "data.npz"')
+    site.wait_status(lambda s: "numpy.dtype size changed" in s["not_ready_reason"] and s["release"]["held_back"])
+    assert health(site) == 1
+    broken.unlink()
+    site.wait_status(lambda s: not s["not_ready_reason"] and s["release"]["version"] == 1)
+    assert health(site) == 0
+
+
+@pytest.mark.slow
+def test_device_notices_a_corrected_data_function_without_a_restart(site: Site) -> None:
+    source = site.directory / "sensor.py"
+    source.write_text("def read():\n    raise KeyError('typo')\n")
+    start_with_child(site, '[data]\nfunction = "sensor:read"')
+    site.wait_status(lambda s: "typo" in s["not_ready"])
+    source.write_text("import numpy as np\ndef read():\n    return np.zeros((9, 8, 8, 1)), np.zeros(9, int)\n")
+    site.wait_status(lambda s: not s["not_ready"])
+
+
+def test_device_without_data_is_healthy(site: Site) -> None:
+    site.publish_model()
+    site.thread(text='[data]\npath = "later.npz"')
+    site.wait_status(lambda s: "later.npz" in s["not_ready"] and s["model_version"] and not s["not_ready_reason"])
+    assert health(site) == 0
+
+
+def test_device_stays_healthy_under_plans_with_an_impossible_setting(site: Site) -> None:
+    site.publish_model()
+    site.thread()
+    for number in range(1, worker.MOST_FAILURES + 2):
+        site.next_plan(training=Training(class_weight={"no such class": 2.0}))
+        site.gateway.wait(lambda number=number: len(site.gateway.declines) >= number)  # type: ignore[misc]
+    assert {decline.reason for _, decline in site.gateway.declines} == {DeclineReason.TRAINING_FAILED}
+    site.wait_status(lambda s: len(s["rounds"]) > worker.MOST_FAILURES)
+    assert health(site) == 0
+
+
+def test_release_that_could_not_be_stored_is_repeated_without_a_new_version(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object, **__: object) -> Path:
+        raise OSError("No space left on device")
+
+    with monkeypatch.context() as disk:
+        disk.setattr("fleetfed.device.serving.directory.ReleaseDirectory.put", full)
+        site.publish_model()
+        site.thread()
+        site.wait_status(lambda s: s["release"]["held_back"] == "model_not_stored")
+    site.wait_status(lambda s: s["release"]["version"] == 1)
