@@ -7,6 +7,7 @@ things still adds 10 to 30 %. Results are kept in --runs: a second call goes on 
 
     python -m bench.training.models lenet5 mlperf_resnet8
     python -m bench.training.models --keras-io             # only builds: 20 models from keras.io, with no options
+    python -m bench.training.models --trained              # only builds: each after some training on raw units
     python -m bench.training.models --tflite .venv-tflite/bin/python --json
 """
 
@@ -198,6 +199,58 @@ def try_keras_io() -> int:
     return 0
 
 
+def train_on_raw_units(model: Any, steps: int = 8) -> None:
+    """Train a model on inputs like sensor counts, which leaves moving variances of 10^4 and more."""
+    import keras
+
+    from fleetfed.models.builder.layers import layers_of
+
+    rng = np.random.default_rng(0)
+    columns = []
+    for each in model.inputs:
+        shape = (4, *each.shape[1:])
+        values = rng.integers(0, 2, shape) if "int" in each.dtype else rng.normal(500, 1000, shape)
+        columns.append(values.astype(each.dtype))
+    x = columns if len(columns) > 1 else columns[0]
+    for layer in layers_of(model):
+        if isinstance(layer, keras.layers.BatchNormalization):
+            # A few steps then move the statistics as far as hundreds do.
+            layer.momentum = 0.5
+    # One loss fits every output. The model keeps the loss and the optimizer that it was compiled with.
+    trainee = keras.Model(model.inputs, model.outputs)
+    trainee.compile("adam", "mse", run_eagerly=True)
+    y = rng.random(trainee(x).shape, np.float32)
+    for _ in range(steps):
+        trainee.train_on_batch(x, y)
+
+
+def build_trained(make: Callable[[], Any]) -> str:
+    """Train an architecture and build it; return why it was rejected, or an empty string."""
+    import keras
+
+    import fleetfed
+
+    keras.utils.set_random_seed(0)
+    model = make()
+    train_on_raw_units(model)
+    try:
+        fleetfed.build(model)
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def try_trained(makers: list[Callable[[], Any]]) -> int:
+    """Build each architecture after some training, and print the outcome."""
+    built = 0
+    for make in makers:
+        rejection = build_trained(make)
+        built += not rejection
+        print(f"{make.__name__}: {f'rejected: {rejection}' if rejection else 'built'}", flush=True)
+    print(f"{built} of {len(makers)} trained models build.")
+    return 0 if built == len(makers) else 1
+
+
 def table(results: list[dict[str, Any]]) -> str:
     """The results as Markdown, with their median below."""
     rows = [[title for title, _ in COLUMNS], ["---"] + ["---:"] * (len(COLUMNS) - 1)]
@@ -221,6 +274,7 @@ def main() -> int:
     parser.add_argument("--runs", type=Path, default=Path("runs/models"), help="where files and results are kept")
     parser.add_argument("--again", action="store_true", help="measure also what was measured with this builder")
     parser.add_argument("--keras-io", action="store_true", help="build the models of keras_io.py instead")
+    parser.add_argument("--trained", action="store_true", help="only build, after some training on raw units")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     os.environ.update(QUIET)
@@ -231,6 +285,8 @@ def main() -> int:
     unknown = set(options.names) - set(ARCHITECTURES)
     if unknown:
         parser.error(f"no architecture is called {', '.join(sorted(unknown))}; there are {', '.join(ARCHITECTURES)}")
+    if options.trained:
+        return try_trained([ARCHITECTURES[name] for name in options.names or ARCHITECTURES])
     options.runs.mkdir(parents=True, exist_ok=True)
     results = []
     for name in options.names or ARCHITECTURES:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
     from fleetfed.shared.aggregate.statistics import Statistics
 
-VERSION = 8
+VERSION = 9
 """Of the builder: raised whenever it would build another file from the same model."""
 DEFAULT_BATCH = 16
 

@@ -26,7 +26,9 @@ def switched(live: Tensor) -> Iterator[None]:
 
     def moments(self: Any, inputs: Tensor, mask: Tensor | None) -> tuple[Tensor, ...]:
         moving = self.moving_mean, self.moving_variance
-        return tuple(old + live * (new - old) for old, new in zip(moving, original(self, inputs, mask), strict=True))
+        batch = original(self, inputs, mask)
+        # Not `old + live * (new - old)`: after training on raw units, `old` is so large that float32 would lose `new`.
+        return tuple(old * (1 - live) + new * live for old, new in zip(moving, batch, strict=True))
 
     layer._moments = moments
     try:

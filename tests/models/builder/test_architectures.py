@@ -82,3 +82,12 @@ def test_a_built_model_learns(make: Any) -> None:
     with Model(built.data, built.card) as model:
         losses = [model.train_epoch(x, y, optimizer=Adam(lr=0.01), order=np.arange(8)) for _ in range(20)]
     assert np.mean(losses[-5:]) < 0.9 * np.mean(losses[:5])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["mlperf_resnet8", "eegnet"])
+def test_a_model_with_batch_normalization_builds_after_training_on_raw_units(name: str) -> None:
+    from bench.support.architectures import ARCHITECTURES
+    from bench.training.models import build_trained
+
+    assert build_trained(ARCHITECTURES[name]) == ""

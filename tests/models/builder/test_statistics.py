@@ -22,6 +22,14 @@ def test_the_flag_selects_batch_statistics_or_frozen_ones(live: float, output: l
     assert np.ravel(layer(X, training=True)) == pytest.approx([-1, 1])
 
 
+def test_large_moving_statistics_do_not_round_the_batch_statistics_away() -> None:
+    layer = L.BatchNormalization(
+        epsilon=1e-9, moving_variance_initializer=lambda shape, dtype: np.full(shape, 1e9, dtype)
+    )
+    with statistics.switched(1.0):
+        assert np.ravel(layer(X, training=True)) == pytest.approx([-1, 1])
+
+
 def test_batch_norm_momentum_is_overridden_only_during_the_build() -> None:
     layer = L.BatchNormalization(momentum=0.5)
     with statistics.steady(model_of((1,), layer)):
