@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,6 +24,7 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     Args:
         initial: A list of NumPy arrays of any shape, or a ``NumPyClient`` whose ``get_parameters`` returns one.
             Floating-point arrays are aggregated as float32. All others keep their initial values.
+            With Keras, pass ``model.weights``. Their names identify the statistics of batch normalization.
         classes: The number of classes, if the clients' ``evaluate`` reports an ``accuracy`` from 0 to 1. By default,
             the model's metric is the loss.
         name: The model's name.
@@ -38,11 +39,19 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
             "" if client is None else ", whose get_parameters() returns no list of arrays"
         )
         raise ConfigError(f"expected the initial parameters, got {found}. Pass them as a list of NumPy arrays")
-    named = name_arrays([np.array(each, order="C") for each in arrays])
+    named = name_arrays([np.array(each, order="C") for each in arrays], _named_variances(arrays))
     constants = {key: each for key, each in named.items() if each.dtype.kind != "f" or not each.size}
     file, card = build_from_tensors(named, name=name, classes=classes, constants=constants)
     output = card.output if classes else replace(card.output, task=Task.CUSTOM)
     return Run(model=file, card=replace(card, builder="Flower", outputs=(output,), always_live=bool(card.statistics)))
+
+
+def _named_variances(arrays: Sequence[Any]) -> list[int] | None:
+    """Return the indices of the moving variances among Keras's variables; None for arrays without names."""
+    names = [getattr(each, "name", None) for each in arrays]
+    if not all(names):
+        return None
+    return [index for index, name in enumerate(names) if "moving_variance" in str(name)]
 
 
 def trainer_for(data: Mapping[str, Any]) -> partial[FlowerTrainer] | None:

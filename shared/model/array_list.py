@@ -6,8 +6,9 @@ Weights are stored as float32 with at least one axis. So a tensor's name records
 
 from __future__ import annotations
 
+import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
@@ -15,28 +16,61 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 
 
-def name_arrays(arrays: Sequence[Array]) -> dict[str, Array]:
-    """Return the arrays under their names in a model file."""
+def name_arrays(arrays: Sequence[Array], variances: Collection[int] | None = None) -> dict[str, Array]:
+    """Return the arrays under their names in a model file.
+
+    Args:
+        arrays: The list.
+        variances: The indices of batch normalizations' variances, which compression must not make negative. Each
+            follows its mean. By default, they are recognized by their position.
+    """
     names = [f"{index:04}.{each.dtype.name}{'' if each.ndim else '.scalar'}" for index, each in enumerate(arrays)]
-    for index in range(1, len(arrays)):
-        if _is_variance(arrays, index):
-            names[index - 1] += ".running_mean"
-            names[index] += ".running_var"
+    if variances is None:
+        variances = _counted_variances(arrays) | _keras_variances(arrays)
+    for index in variances:
+        names[index - 1] += ".running_mean"
+        names[index] += ".running_var"
     return dict(zip(names, arrays, strict=True))
 
 
-def _is_variance(arrays: Sequence[Array], index: int) -> bool:
-    """Recognize the variance of a batch normalization, which compression must not make negative.
+def _counted_variances(arrays: Sequence[Array]) -> set[int]:
+    """Find the variances between a mean and a counter, as PyTorch lists them."""
+    found = set()
+    for index in range(1, len(arrays) - 1):
+        mean, variance, counter = arrays[index - 1 : index + 2]
+        is_vector = variance.ndim == 1 and variance.dtype.kind == "f" and mean.shape == variance.shape
+        if is_vector and variance.min(initial=0) >= 0 and not counter.ndim and counter.dtype.kind == "i":
+            found.add(index)
+    return found
 
-    PyTorch lists a mean, a variance and a counter. In Keras, they are the last of at least four equally long vectors.
-    """
-    own, following = arrays[index], arrays[index + 1] if index + 1 < len(arrays) else np.empty(0)
-    if own.ndim != 1 or own.dtype.kind != "f" or arrays[index - 1].shape != own.shape or own.min(initial=0) < 0:
-        return False
-    if not following.ndim and following.dtype.kind == "i":
-        return True
-    shapes = [each.shape for each in arrays[: index + 1][-4:]]
-    return shapes == [own.shape] * 4 and following.shape != own.shape and own.size > 1 and bool(own.all())
+
+def _keras_variances(arrays: Sequence[Array]) -> set[int]:
+    """Find the variances in each run of equally long vectors."""
+    found, start = set(), 0
+    for (shape, kind), group in itertools.groupby(arrays, lambda each: (each.shape, each.dtype.kind)):
+        run = list(group)
+        if len(shape) == 1 and shape[0] > 1 and kind == "f":
+            found |= {start + index for index in _variances_in(run)}
+        start += len(run)
+    return found
+
+
+def _variances_in(run: Sequence[Array]) -> Iterator[int]:
+    """Read a run from its end. Keras lists a scale or an offset or both, then a mean and a positive variance."""
+
+    def is_variance(index: int) -> bool:
+        # Ones are the initial scale of another normalization, and never a mean.
+        return index >= 2 and bool(run[index].min() > 0) and not np.all(run[index - 1] == 1)
+
+    last = len(run) - 1
+    # The run may end with the two vectors of a layer normalization.
+    candidates = [last, last - 2]
+    # Or it ends with the slopes of a PReLU. Two layer normalizations have a scale in the offset's place.
+    if last >= 3 and run[last - 3].min() <= 0:
+        candidates.append(last - 1)
+    while variances := [index for index in candidates if is_variance(index)]:
+        yield variances[0]
+        candidates = [variances[0] - 4, variances[0] - 3]
 
 
 def read_list(file: bytes) -> dict[str, Array]:
