@@ -16,6 +16,7 @@ from fleetfed.device.agent.tasks import SharedByTasks
 from fleetfed.device.config import DeviceConfig, load
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.training import caches
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, ProcessSlot, TrainerProcess, run_on
 from fleetfed.device.training.trainer import Signals
@@ -103,6 +104,7 @@ class DeviceProcess:
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
         with single_error(config.state), lock_directory(config.state), ExitStack() as stack:
+            caches.delete_unused(config)
             runtimes: dict[str, DeviceRuntime] = {}
             ledger, shared = Ledger(config.state / "ledger", disk=DISK), SharedByTasks(config, identity.certificate.id)
             for name, task in tasks.items():

@@ -25,6 +25,14 @@ def with_cache(config: DeviceConfig) -> DeviceConfig:
     return replace(config, data=data)
 
 
+def delete_unused(config: DeviceConfig) -> None:
+    """Delete the caches of the tasks that the device has left, because only a running task sweeps its own."""
+    joined = {task.state for task in config.joined().values()}
+    for state in {config.state, *config.state.glob("tasks/*/")} - joined:
+        cache.delete_orphans(state / _DIRECTORY, ())
+        FeatureStore(state / _FEATURES, config.data).delete()
+
+
 def sweep(config: DeviceConfig, stop: threading.Event) -> None:
     """Delete the entries of deleted examples, now and at intervals until ``stop`` is set."""
     path, features = config.data.path, config.state / _FEATURES

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import shutil
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +14,7 @@ import numpy as np
 import pytest
 from fleetfed_testing import pretrained
 from fleetfed_testing.device_site import Site
+from fleetfed_testing.waiting import eventually
 from PIL import ImageOps
 
 from fleetfed.device import Examples
@@ -101,3 +105,50 @@ def test_slow_reading_is_announced_and_costs_no_steps_and_skipping_is_reported(s
     rounds = site.wait_status(lambda status: len(status["rounds"]) == 2 and status["rounds"][1]["steps"])["rounds"]
     assert rounds[1]["steps"] > 1
     site.gateway.wait(lambda: not site.gateway.presence["d-1"].transfer)
+
+
+def copies(state: Path) -> int:
+    """Count the pictures whose pixels are in any file of a state directory, and the cached features."""
+    files = [path for path in state.rglob("*") if path.is_file()]
+    content = b""
+    for path in files:
+        # The running device deletes and replaces files.
+        with suppress(FileNotFoundError):
+            content += path.read_bytes()
+    features = sum(len(pretrained.on_disk(path.parent)) for path in files if path.name == "features.db")
+    return features + sum(picture.tobytes() in content for picture in pretrained.X)
+
+
+def train_on(source: Path, state: Path) -> None:
+    """Write four examples in the format that the source's name implies, and train on them."""
+    x, y = pretrained.X[:4], pretrained.Y[:4]
+    if source.suffix == ".npz":
+        np.savez(source, x=x, y=y)
+    elif source.suffix == ".store":
+        Examples(source).extend(x, y)
+    else:
+        for picture, label in zip(x, y, strict=True):
+            write_image(source / f"{label}/0.png", picture)
+    state.mkdir(parents=True, exist_ok=True)
+    pretrained.trainer(state, path=source).train(pretrained.task(source.parent))
+
+
+@pytest.mark.parametrize(("name", "expected"), [("photos", 8), ("own.npz", 4), ("own.store", 4)])
+def test_deleting_the_whole_source_deletes_every_copy(site: Site, name: str, expected: int) -> None:
+    source, state = site.directory / name, site.directory / "state"
+    train_on(source, state)
+    assert copies(state) == expected
+    shutil.rmtree(source) if source.is_dir() else source.unlink()
+    site.thread(text=f'[data]\npath = "{name}"')
+    site.gateway.wait(lambda: not copies(state))
+
+
+@pytest.mark.slow
+def test_starting_device_deletes_the_copies_of_the_tasks_that_it_has_left(site: Site) -> None:
+    state = site.directory / "state"
+    for directory in (state, state / "tasks/left", state / "tasks/kept"):
+        train_on(site.directory / "photos", directory)
+    site.process('[tasks.kept.data]\npath = "photos"')
+    asyncio.run(eventually((state / "tasks/kept/status.json").exists))
+    assert [copies(state), copies(state / "tasks/kept")] == [8, 8]
+    assert not [*state.glob("decoded/*"), *state.glob("tasks/left/decoded/*")]
