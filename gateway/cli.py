@@ -22,7 +22,7 @@ FAILED: Final = 1
 BAD_CONFIG: Final = 2
 BAD_STORAGE: Final = 3
 
-REPLACEABLE: Final = ("journal.db*", "relay", "plan.bin", "revoked.bin")
+REPLACEABLE: Final = ("journal.db*", "relay", "plan.bin")
 """The state files that a gateway can start without."""
 
 _PROGRAM: Final = "fleetfed-gateway"

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import logging
 import sqlite3
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +25,7 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.saved_round import AcceptedUpdate, ChildContribution, SavedRound, SentMessage
 from fleetfed.gateway.state_machine import PreviousRound
-from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
+from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.system.database import open_database, storage_errors, transaction
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.system.files import add_checksum, strip_checksum
@@ -32,6 +33,8 @@ from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, par
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantined_by
 from fleetfed.shared.wire.selection import inviting, narrow, split_fraction
+
+_log = logging.getLogger(__name__)
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -44,6 +47,7 @@ CREATE TABLE IF NOT EXISTS children (gateway TEXT PRIMARY KEY, message_id BLOB N
 CREATE TABLE IF NOT EXISTS secrets (value BLOB NOT NULL);
 """
 _FORMAT: Final = 2
+"""Additions to the schema keep this number. A journal with another one is deleted with its open round."""
 _PAGE: Final = 32_768
 _LOG: Final = 16 << 20
 """Bytes in the log from which SQLite moves it into the database file."""
@@ -152,6 +156,15 @@ def forget_rows(event: ev.ForgetRound) -> Rows:
         (_FACT, ("results", event.results)),
         (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, ("last_hash", event.hash)),
+    ]
+
+
+def _discard_rows() -> Rows:
+    """Return rows that delete the open round and all results. The round counters stay, so no plan can be replayed."""
+    return [
+        ("UPDATE OR REPLACE facts SET name = 'last_hash' WHERE name = 'plan_hash'", ()),
+        ("DELETE FROM facts WHERE name = 'results'", ()),
+        *_clear(),
     ]
 
 
@@ -267,7 +280,7 @@ class Journal:
                 self._log_cut = self._cut_log()
 
     def load(self) -> JournalContents:
-        """Read everything except the bodies.
+        """Read everything except the bodies. An open round that this version does not understand is deleted.
 
         Raises:
             StorageError: it does not parse.
@@ -284,6 +297,10 @@ class Journal:
             secrets = bytes(found[0][0]) if found else b""
             counted = _counted(facts, previous.round)
             SiteResults(facts.get("results", b""))
+        except TooOldError as error:
+            _log.warning("discarded the last round in %s: %s", self._path, error.detail)
+            self.write(_discard_rows())
+            return self.load()
         except (sqlite3.Error, RemoteProtocolError, KeyError, ValueError, TypeError, AttributeError) as error:
             raise database_error(error, self._path) from error
         last_round = max(previous.round, record.plan.round if record else 0)

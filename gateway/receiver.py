@@ -213,14 +213,12 @@ class GatewayReceiver:
             reassembler.clear()
 
     def load_revocations(self, path: Path) -> bytes:
-        """Apply the stored revocation list; return its bytes, empty if there is none."""
+        """Apply the stored revocation list; return its bytes, empty if there is none or it cannot be read."""
         if not path.exists():
             return b""
         raw = path.read_bytes()
-        try:
-            self._verifier.restore(raw, now=self._clock())
-        except RemoteProtocolError as error:
-            _log.warning("ignored the revocation list in %s (%s). The upstream node will send it again", path, error)
+        if not self._verifier.restore_or_wait(raw, now=self._clock()):
+            _log.warning("%s: %s", path, self._verifier.list_problem or "ignored the list of another authority")
             return b""
         return raw
 
@@ -571,6 +569,7 @@ class GatewayReceiver:
             self._on_event(commit_event(raw, commit))
 
     def _admit_commit(self, header: SignedHeader) -> None:
+        self._verifier.require_list()
         self._verifier.header(header, kind=MessageKind.COMMIT, now=self._clock())
         if header.message_size > 2 * limits.MAX_PROPOSAL:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the commit is too large ({header.message_size} bytes)")

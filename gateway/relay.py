@@ -32,7 +32,7 @@ from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire.blobs import check_ref, part_count
 from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH
-from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_header
+from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_header, read_version
 from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
@@ -130,6 +130,8 @@ class Relay:
         self._republished: dict[tuple[bytes, int], int] = {}
         self._unconfirmed: set[tuple[bytes, int]] = set()
         self._published: dict[str, int] = self._load_published()
+        self._floor: tuple[int, KeyId] | None = None
+        """Version and signer of the stored manifest. They count even if the manifest or its card cannot be used."""
         self._load_current()
 
     @property
@@ -166,6 +168,11 @@ class Relay:
         Raises:
             RemoteProtocolError: `REPLAYED` (older version), `CONFLICT` (same version, other manifest), `MALFORMED`.
         """
+        if self._floor is not None:
+            floor, signer = self._floor
+            if manifest.version < floor and self._is_coordinator(signer):
+                detail = f"received version {manifest.version}, which is older than the stored version ({floor})"
+                raise RemoteProtocolError(RejectReason.REPLAYED, detail)
         latest = self._target or self._current
         if latest is not None and self._is_coordinator(parse_header(latest.raw).fields.sender):
             if manifest.version < latest.manifest.version:
@@ -328,12 +335,13 @@ class Relay:
         raw = path.read_bytes()
         try:
             # The manifest was verified when it arrived; it stays valid if its certificate has expired since.
+            self._floor = read_version(raw), parse_header(raw).fields.sender
             current = _Offer(decode_message(Manifest, raw)[0], raw)
             whole = (ref for ref in current.all if len(self._blobs.find_chunks(ref)) == part_count(ref))
             self._complete = {ref.digest for ref in whole}
             self._sizes = self._read_card(current.manifest.card)
         except (RemoteProtocolError, OSError) as error:
-            _log.warning("ignored the corrupt manifest %s (%s). The upstream node will send it again", path, error)
+            _log.warning("cannot use the model of %s (%s). The upstream node will send it again", path, error)
             return
         self._current = current
 

@@ -572,6 +572,8 @@ class Gateway(Service):
             return not_connected("the upstream broker", self._above.trouble.cause)
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
+        if self._verifier.list_problem:
+            return self._verifier.list_problem
         if self._unknown.reported:
             return TooOldError(self._unknown.reported).detail
         if self.trust.status(self.clock())["stale"]:

@@ -21,8 +21,12 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
+from typing import Final
 
 from fleetfed.shared.version import VERSION
+
+NEWER_REMEDY: Final = "Install the FleetFed version that wrote the file. Deleting it would lift the limits in it"
+"""The remedy for a file that this version does not understand, and must not discard."""
 
 
 class RejectReason(StrEnum):

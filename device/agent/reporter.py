@@ -90,6 +90,8 @@ class Reporter:
             return f"stopped by an error: {self.failure}"
         if self._trust.receiver.is_revoked:
             return "this device's own certificate was revoked: issue a new identity"
+        if problem := self._trust.verifier.list_problem:
+            return problem
         if not self._sender.online:
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the gateway", self._trust.receiver.node):

@@ -345,6 +345,7 @@ class DeviceRuntime:
         self._check_clock()
         self._fire_timers()
         self._report_reading()
+        self._report_unknown_release()
         self._announce_rest()
         self._announcer.announce_changes()
         # An update that cannot be sent, since there is no connection, holds up nothing else.
@@ -486,7 +487,7 @@ class DeviceRuntime:
             case ChunkArrived():
                 self._on_model(self._sync.on_chunk(message, self._clock()))
             # The plan is retained, so it arrives again together with the manifest.
-            case events.PlanArrived() if self._store.discard_corrupt_models(older=not self._sync.is_fetching):
+            case events.PlanArrived() if self._store.discard_unusable_models(older=not self._sync.is_fetching):
                 self._restart_machine()
             case events.NodeReady(retained=False):
                 self._status.mark_changed()
@@ -541,6 +542,11 @@ class DeviceRuntime:
         self._status.mark_changed()
         self._telemetry.report_soon()
         self._presence.held_back = release.held_back
+
+    def _report_unknown_release(self) -> None:
+        if self._receiver.unknown.in_release != self._sync.unknown_in_release:
+            self._receiver.unknown.in_release = self._sync.unknown_in_release
+            self._status.mark_changed()
 
     def _report_reading(self) -> None:
         """Tell operators which examples are left out, and the gateway that the training time starts late."""

@@ -74,6 +74,7 @@ class ModelSync:
 
     Attributes:
         releases: those of the last valid manifest; empty before the first.
+        unknown_in_release: a field in the wanted release's card that this version does not understand, or empty.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class ModelSync:
         self._policy = policy
         self._on_rejection = on_rejection
         self.releases: tuple[Release, ...] = ()
+        self.unknown_in_release = ""
         self._release: Release | None = None
         self._manifest: Manifest | None = None
         self._base: HeldModel | None = None
@@ -258,10 +260,11 @@ class ModelSync:
         return self._continue_release(release, now) if self._download is None else None
 
     def cancel_release(self, *, unless: Release | None = None) -> None:
-        """Stop fetching a release and delete its chunks, unless it has the file of the given one."""
-        if self._release is None or (unless is not None and unless.file == self._release.file):
+        """Stop fetching a release and delete its chunks, unless it has the file and card of the given one."""
+        wanted = self._release
+        if wanted is None or (unless is not None and (unless.file, unless.card) == (wanted.file, wanted.card)):
             return
-        self._release = None
+        self._release, self.unknown_in_release = None, ""
         # Otherwise the download is that of a version, whose installation deletes the chunks.
         if self._manifest is None:
             self._end_fetching()
@@ -278,11 +281,12 @@ class ModelSync:
             self._store.install_release(release)
         except RemoteProtocolError as error:
             self._on_rejection(error.reason, error.detail)
+            self.unknown_in_release = error.unknown if isinstance(error, TooOldError) else ""
             self._fetched.clear()
             self._retry_at = now + self._pause
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
             return None
-        self._release = None
+        self._release, self.unknown_in_release = None, ""
         self._end_fetching()
         self._collect()
         return ModelInstalled(self._store.models)

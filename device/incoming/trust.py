@@ -84,11 +84,9 @@ class DeviceTrust:
                 self.receiver.restore_revoked(receipt)
         except RemoteProtocolError as error:
             _log.warning("ignored the stored revocation receipt (%s). The gateway will send it again", error)
-        try:
-            if (kept := self._store.revocations()) is not None:
-                self.verifier.restore(kept, now=self.clock(), short=True)
-        except RemoteProtocolError as error:
-            _log.warning("ignored the corrupt revocation list on disk (%s). The gateway will send it again", error)
+        kept = self._store.revocations()
+        if kept is not None and not self.verifier.restore_or_wait(kept, now=self.clock(), short=True):
+            _log.warning("%s", self.verifier.list_problem or "ignored the revocation list of another authority")
 
     def take_changes(self) -> set[TrustChange]:
         """Return the changes since the last call. Call this after each message, even a rejected one."""

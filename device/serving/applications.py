@@ -59,7 +59,7 @@ def choose(
     path, current = store.model_path(model), directory.current()
     is_here = path.exists() and store.has_card(model.card)
     # A replayed manifest names an older decision.
-    if (reuse or is_here) and current is not None and current.about.get("decided", 0) > release.decided:
+    if (reuse or is_here) and directory.decided() > release.decided:
         return None
     for held in current.kept() if reuse and current is not None else ():
         if held.fleet_sha256 == release.sha256.hex():

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, TooOldError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import Disk
 
@@ -87,6 +87,12 @@ class Released:
 
 
 def _released(directory: Path, name: str) -> Released | None:
+    """Return a complete version unless its card has a field that this software must understand."""
+    found = _on_disk(directory, name)
+    return found if found is not None and not _is_too_new(found.card) else None
+
+
+def _on_disk(directory: Path, name: str) -> Released | None:
     try:
         released = Released(directory, json.loads((directory / f"{name}.json").read_bytes()), name)
         return released if released.version and released.model.exists() and released.card.exists() else None
@@ -115,13 +121,18 @@ class ReleaseDirectory:
             _allow_traversal(directory.parent, self._group, group, keep=directory)
 
     def current(self) -> Released | None:
-        """Return the released version; None if there is none or it is corrupt."""
+        """Return the released version; None if there is none, or if it is corrupt or not understood."""
         return _released((self._directory / "current").resolve(), "model")
+
+    def decided(self) -> int:
+        """Return when the released version was chosen, in unix milliseconds, even if it is not understood; else 0."""
+        found = _on_disk((self._directory / "current").resolve(), "model")
+        return 0 if found is None else int(found.about.get("decided", 0))
 
     def discard_corrupt(self) -> None:
         """Withdraw every version with a corrupt file; the device then releases it again, from a new download."""
         directory = (self._directory / "current").resolve()
-        for released in filter(None, (_released(directory, name) for name in ("model", "previous", "earlier"))):
+        for released in filter(None, (_on_disk(directory, name) for name in ("model", "previous", "earlier"))):
             hashes = {released.fleet_model: released.fleet_sha256, released.model: released.about.get("sha256")}
             corrupt = [path for path, expected in hashes.items() if not path.exists() or _sha256(path) != expected]
             sums = released.card.with_suffix(_SUM)
@@ -211,12 +222,20 @@ class ReleaseDirectory:
 
 
 def _is_card(data: bytes) -> bool:
-    """Return whether this software can read a card; one of another format was left by an earlier version."""
+    """Return whether a card has this software's format; one of another format was left by an earlier version."""
     try:
         ModelCard.decode(data)
-    except RemoteProtocolError:
-        return False
+    except RemoteProtocolError as error:
+        return isinstance(error, TooOldError)
     return True
+
+
+def _is_too_new(card: Path) -> bool:
+    try:
+        ModelCard.decode(card.read_bytes())
+    except (OSError, RemoteProtocolError) as error:
+        return isinstance(error, TooOldError)
+    return False
 
 
 def _sum(card: bytes, described: bytes) -> bytes:

@@ -29,7 +29,7 @@ from numpy.typing import ArrayLike
 from fleetfed.shared.data import store
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.system.database import transaction
+from fleetfed.shared.system.database import add_missing, transaction
 from fleetfed.shared.system.files import DISK
 
 Arrays = ArrayLike | Mapping[str, ArrayLike]
@@ -177,12 +177,14 @@ class Examples:
                 connection.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON")
                 with transaction(connection):
                     (version,) = connection.execute("PRAGMA user_version").fetchone()
+                    if version not in (0, store.VERSION):
+                        raise StorageError(f"{file}: expected version {store.VERSION}, found version {version}")
+                    if create or not version:
+                        add_missing(connection, store.SCHEMA)
                     if not version:
                         file.chmod(file.stat().st_mode & 0o770)
-                        for statement in store.SCHEMA:
-                            connection.execute(statement)
-                    elif version != store.VERSION:
-                        raise StorageError(f"{file}: expected version {store.VERSION}, found version {version}")
+                        connection.execute("INSERT INTO retention (keep, keep_days, keep_per_class) VALUES (0, 0, 0)")
+                        connection.execute(f"PRAGMA user_version = {store.VERSION}")
                     yield connection
         except (sqlite3.Error, OSError, ValueError) as error:
             remedy = "Check the directory's permissions and free space. If the store is corrupt, rename the directory"

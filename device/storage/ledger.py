@@ -12,7 +12,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Final
 
-from fleetfed.shared.errors import LocalProtocolError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import NEWER_REMEDY, LocalProtocolError, RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import Disk, add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.wire import codec, limits
@@ -177,9 +177,7 @@ class Ledger:
         try:
             return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
         except RemoteProtocolError as error:
-            raise StorageError(
-                f"cannot decode {self._path}: {error}. It may be from a newer FleetFed version"
-            ) from error
+            raise StorageError(f"cannot read the privacy ledger {self._path}: {error}. {NEWER_REMEDY}") from error
 
 
 def _account(fleet: str, task: str) -> str:

@@ -36,7 +36,7 @@ class _File:
 
     @classmethod
     def read(cls, path: Path) -> _File | None:
-        """Read the header; return None if it is corrupt, or the message after it is cut off."""
+        """Read the header; return None if it is corrupt or not understood, or if the message is cut off."""
         with path.open("rb") as file:
             raw = file.read(_PREFIX.size + _MAX_HEADER + _DIGEST)
         if len(raw) < _PREFIX.size:
@@ -47,8 +47,8 @@ class _File:
             return None
         try:
             answer = codec.decode(Answer, raw[_PREFIX.size : end], limit=_MAX_HEADER)
-        except RemoteProtocolError as error:
-            raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
+        except RemoteProtocolError:
+            return None
         start = end + _DIGEST
         return cls(path, answer, start) if path.stat().st_size >= start + answer.size else None
 
@@ -70,7 +70,9 @@ class Outbox:
             if file := _File.read(path):
                 self._files[file.answer.plan] = file
             else:
-                _log.warning("%s is corrupt and will be deleted. Its round may lack this device's update", path)
+                _log.warning(
+                    "%s is corrupt or from a newer version, and is deleted. Its round may lack the update", path
+                )
                 on_corrupt()
                 disk.remove(path)
 

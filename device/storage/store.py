@@ -38,6 +38,7 @@ from fleetfed.device.storage.ledger import Ledger, PrivacySpending
 from fleetfed.device.storage.outbox import RESTART_REMEDY, Outbox
 from fleetfed.device.storage.records import Answer, AnswerOutcome, DurableState, HeldModel
 from fleetfed.shared.errors import (
+    NEWER_REMEDY,
     ConfigError,
     CorruptStateError,
     LocalProtocolError,
@@ -68,19 +69,8 @@ _KEPT_OUTCOMES: Final = 8
 _MOST_FLOORS: Final = 16
 """Coordinators' keys for which the record holds how far they raised the floor."""
 _FORMAT: Final = 1
-_REPLACEABLE: Final = (
-    "record",
-    "record.copy",
-    "models",
-    "cards",
-    "parts",
-    "answers",
-    "revoked",
-    "revoked-own",
-    "messages",
-    "optimizer.bin",
-)
-"""What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
+_REPLACEABLE: Final = ("cards", "parts", "answers", "messages", "optimizer.bin")
+"""What is discarded of a state directory of another format. Whatever limits the fleet's power over the device stays."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +105,7 @@ class DeviceStore:
 
     Raises:
         ConfigError: another process uses the directory.
-        StorageError: the ledger is corrupt. Any other corrupt file is discarded.
+        StorageError: the ledger is corrupt, or this version does not understand the ledger or the record.
     """
 
     def __init__(
@@ -133,6 +123,7 @@ class DeviceStore:
         self._model_path = lru_cache(8)(lambda sha256: self._models / f"{sha256.hex()}.tflite")
         self._card_path = lru_cache(8)(lambda card: self._cards / f"{card.hex()}.card")
         self._card = lru_cache(2)(self._read_card)
+        self._missing_cards: set[bytes] = set()
         self._lock = ExitStack()
         if task or ledger is None:
             self._lock.enter_context(lock_directory(directory))
@@ -148,7 +139,7 @@ class DeviceStore:
             if record is None:
                 self.ledger.forget_plans(task)
             self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=partial(self.ledger.forget_plans, task))
-            self.discard_corrupt_models()
+            self.discard_unusable_models()
             self._remove_leftovers()
         except BaseException:
             self.close()
@@ -162,7 +153,7 @@ class DeviceStore:
         """Return the state from which the device's machine starts."""
         latest = max(self._all_answers(), key=lambda a: a.round, default=None)
         return DurableState(
-            models=self._record.models,
+            models=self.models,
             answer=latest,
             undecided=tuple(each for each in self._record.outcomes if each.undecided and each != latest),
         )
@@ -176,8 +167,8 @@ class DeviceStore:
 
     @property
     def models(self) -> tuple[HeldModel, ...]:
-        """The models on disk, latest first, at most two."""
-        return self._record.models
+        """The usable models on disk, latest first, at most two."""
+        return tuple(each for each in self._record.models if each.card not in self._missing_cards)
 
     def raise_floor(self, version: int, signer: bytes = b"") -> None:
         """Make durable that manifests below ``version`` are rejected from now on.
@@ -225,30 +216,37 @@ class DeviceStore:
         raw = self.downloads.unpack(ref)
         card = ModelCard.decode(raw)
         self._replace(self._card_path(ref.digest), add_checksum(raw))
+        self._missing_cards.discard(ref.digest)
         return card
 
-    def discard_corrupt_models(self, *, older: bool = True) -> bool:
-        """Drop cards and models whose files are corrupt; return whether a model was dropped. The floor stays.
+    def discard_unusable_models(self, *, older: bool = True) -> bool:
+        """Drop corrupt files, and cards that this version does not understand; return whether `models` lost one.
+
+        The floor stays. A model that has lost only its card stays in the record, and its file stays on disk. Otherwise,
+        the device would accept any architecture and any weights next, as a new one does.
 
         Args:
             older: whether to read the model before the current one, too. The next installation deletes it.
         """
-        for path in self._cards.iterdir():
-            if path.suffix == ".card" and strip_checksum(path.read_bytes()) is None:
-                _log.warning("%s is corrupt. It will be downloaded again", path)
+        for path in self._cards.glob("*.card"):
+            try:
+                _decode_card(path)
+            except RemoteProtocolError as error:
+                _log.warning("cannot use %s (%s). It will be downloaded again", path, error)
                 self._disk.remove(path)
-        held, release = self._record.models, self._record.release
+        before, held, release = self.models, self._record.models, self._record.release
         unread = [] if older else [each for each in held[1:] if each != release]
         intact = tuple(each for each in held if each in unread or self._is_intact(each))
         if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None
         self._record = replace(self._record, models=intact, release=release)
-        return len(self._record.models) < len(held)
+        self._missing_cards = {each.card for each in intact if not self.has_card(each.card)}
+        return len(self.models) < len(before)
 
     def _is_intact(self, model: HeldModel) -> bool:
         path = self.model_path(model)
-        if path.exists() and hashlib.sha256(path.read_bytes()).digest() == model.sha256 and self.has_card(model.card):
+        if path.exists() and hashlib.sha256(path.read_bytes()).digest() == model.sha256:
             return True
         _log.warning("model version %d is corrupt or incomplete (%s). It will be downloaded again", model.version, path)
         return False
@@ -273,7 +271,7 @@ class DeviceStore:
     def _read_card(self, card: bytes) -> ModelCard:
         path = self._card_path(card)
         try:
-            return ModelCard.decode(strip_checksum(path.read_bytes()) or b"")
+            return _decode_card(path)
         except (OSError, RemoteProtocolError) as error:
             raise StorageError(f"cannot read {path}: {error}. {RESTART_REMEDY}") from error
 
@@ -313,7 +311,7 @@ class DeviceStore:
         walk = VersionPath(
             step_bound(policy),
             held=held.version if held else None,
-            files=frozenset(model.sha256 for model in self.models),
+            files=frozenset(model.sha256 for model in self._record.models),
             start=sha256,
             statistics=self._card(card).statistics,
         )
@@ -337,9 +335,10 @@ class DeviceStore:
         Raises:
             RemoteProtocolError: `LARGE_STEP`: the policy does not allow the change of architecture.
         """
-        if self.models and self.models[0].card == card:
-            return self.models[0]
-        if self.models and not policy.allows_change_to(card):
+        held = self._record.models
+        if held and held[0].card == card:
+            return held[0]
+        if held and not policy.allows_change_to(card):
             detail = f"the policy does not allow switching to the model card {card.hex()}"
             raise RemoteProtocolError(RejectReason.LARGE_STEP, detail)
         return None
@@ -364,7 +363,8 @@ class DeviceStore:
     def _commit_model(self, manifest: Manifest) -> HeldModel:
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
         floor = max(self._record.floor, model.version)
-        self._write_record(replace(self._record, floor=floor, models=(model, *self._record.models)[:2]))
+        older = (each for each in self._record.models if each != model)
+        self._write_record(replace(self._record, floor=floor, models=(model, *older)[:2]))
         self._remove_old_models()
         return model
 
@@ -507,7 +507,7 @@ class DeviceStore:
         try:
             return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
         except RemoteProtocolError as error:
-            raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
+            raise StorageError(f"cannot read the version floor in {path}: {error}. {NEWER_REMEDY}") from error
 
     def _write_record(self, record: _Record) -> None:
         self._record_file.write(codec.encode(record))
@@ -536,6 +536,13 @@ class DeviceStore:
 
     def _compact_outbox(self) -> None:
         self._outbox.compact(self._all_answers())
+
+
+def _decode_card(path: Path) -> ModelCard:
+    raw = strip_checksum(path.read_bytes())
+    if raw is None:
+        raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the file is corrupt")
+    return ModelCard.decode(raw)
 
 
 def _check_sha256(found: bytes, expected: bytes, what: str) -> None:

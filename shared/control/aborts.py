@@ -143,5 +143,7 @@ def why_no_plan(error: RemoteProtocolError) -> str:
             )
         case RejectReason.STALE_TRUST:
             return f"the trust metadata has expired ({error.detail}). Sign and publish it again"
+        case RejectReason.UNKNOWN_VERSION:
+            return f"the round cannot be planned: {error.detail}, or have the owners turn that feature off"
         case _:
             return f"the round cannot be planned: {error.detail}. Change cohort_cap or the bits in [clips]"

@@ -76,7 +76,8 @@ class FeatureStore:
                         if stamp and stamp != sources.stamp(self._config):
                             examples = b""
                         connection.execute("DELETE FROM source")
-                        connection.execute("INSERT INTO source VALUES (?, ?, ?)", (base, repr(stamp), examples))
+                        source = (base, repr(stamp), examples)
+                        connection.execute("INSERT INTO source (base, stamp, examples) VALUES (?, ?, ?)", source)
                 return True
         return False
 
@@ -103,7 +104,7 @@ class FeatureStore:
         """Store entries, each of which is a key, an origin and a value."""
         with self._or_delete(), self._open() as connection:
             rows = ((key, origin, _checksum(key, value) + value) for key, origin, value in entries)
-            connection.executemany("INSERT OR REPLACE INTO features VALUES (?, ?, ?)", rows)
+            connection.executemany("INSERT OR REPLACE INTO features (key, origin, value) VALUES (?, ?, ?)", rows)
 
     def sweep(self, *, check: bool) -> None:
         """Overwrite the entries of examples that the source no longer has.

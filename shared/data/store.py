@@ -27,14 +27,13 @@ from fleetfed.shared.model.arrays import Array
 FILE: Final = "examples.db"
 """The database in the store's directory."""
 VERSION: Final = 1
-SCHEMA: Final = (
-    "CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL)",
-    "CREATE INDEX by_time ON examples (time)",
-    "CREATE INDEX by_class ON examples (class)",
-    "CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL)",
-    "INSERT INTO retention VALUES (0, 0, 0)",
-    f"PRAGMA user_version = {VERSION}",
-)
+"""Additions to `SCHEMA` keep this number, because applications and devices are upgraded separately."""
+SCHEMA: Final = """
+CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL);
+CREATE INDEX by_time ON examples (time);
+CREATE INDEX by_class ON examples (class);
+CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL);
+"""
 LOCK_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
 _DAY: Final = 86_400

@@ -20,10 +20,11 @@ class UnknownFields:
     Attributes:
         in_plan: Such a field in the last plan, or empty. It does not block the member after that round. Otherwise, no
             round could open after the operator has turned the new feature off.
+        in_release: Such a field in the card of a device's release, or empty. The device still trains.
     """
 
     def __init__(self, verifier: Verifier) -> None:
-        self.in_plan = ""
+        self.in_plan = self.in_release = ""
         self._verifier = verifier
         self._found: dict[str, str] = {}
 
@@ -63,4 +64,4 @@ class UnknownFields:
     @property
     def reported(self) -> str:
         """The field to name to operators, or empty."""
-        return self.blocking or self.in_plan
+        return self.blocking or self.in_plan or self.in_release

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from fleetfed.shared.errors import CorruptStateError
@@ -35,8 +35,8 @@ def open_database(
 
     Args:
         path: The database file.
-        schema: The statements that create the tables, separated by semicolons.
-        version: The version of that schema.
+        schema: The script that creates the tables. Whatever the file lacks of them is added, as in `add_missing`.
+        version: The version of that schema. Additions keep it, so that older releases can still use the file.
         pragmas: Further settings, such as ``"secure_delete = ON"``.
         timeout: Seconds to wait for another process that is writing.
         prepare: Called last with the connection, for further checks. Its errors are handled like those of opening.
@@ -59,9 +59,7 @@ def open_database(
                 (found,) = connection.execute("PRAGMA user_version").fetchone()
                 if found not in (0, version):
                     raise WrongSchemaError(path, found=found, expected=version)
-                if not found:
-                    for statement in schema.split(";"):
-                        connection.execute(statement)
+                add_missing(connection, schema)
                 # This is written every time, so that a file that cannot be written fails now and not during a round.
                 connection.execute(f"PRAGMA user_version = {version}")
             prepare(connection)
@@ -69,6 +67,38 @@ def open_database(
             raise database_error(error, path) from error
         opened.pop_all()
     return connection
+
+
+def add_missing(connection: sqlite3.Connection, schema: str) -> None:
+    """Create the tables, columns and indexes of a schema that a database lacks, in the surrounding transaction.
+
+    Those that only a newer release knows stay. An added column gets its type, ``NOT NULL`` and its default, but no
+    other constraint.
+
+    Raises:
+        sqlite3.Error: The database cannot be written, or an added column is ``NOT NULL`` and has no default.
+    """
+    existing = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
+    with closing(sqlite3.connect(":memory:")) as wanted:
+        wanted.executescript(schema)
+        # SQLite creates its own tables and indexes. A table comes before its indexes, which may need a new column.
+        query = "SELECT name, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' ORDER BY rowid"
+        for name, statement in wanted.execute(query).fetchall():
+            if name not in existing:
+                connection.execute(statement)
+            present = _columns(connection, name)
+            for column, definition in _columns(wanted, name).items():
+                if column not in present:
+                    connection.execute(f'ALTER TABLE "{name}" ADD COLUMN "{column}" {definition}')
+
+
+def _columns(connection: sqlite3.Connection, table: str) -> dict[str, str]:
+    """Return the definitions of a table's columns by name."""
+    rows = connection.execute('SELECT name, type, "notnull", dflt_value FROM pragma_table_info(?)', (table,))
+    return {
+        name: f"{kind} {'NOT NULL' if is_required else ''} DEFAULT ({default or 'NULL'})"
+        for name, kind, is_required, default in rows
+    }
 
 
 def _create_private(path: Path) -> None:

@@ -17,10 +17,11 @@ is only a mirror. If it withholds metadata, the timestamp expires, which `Verifi
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, TooOldError
+from fleetfed.shared.schema import MUST_UNDERSTAND_KEY
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, bad
@@ -65,12 +66,16 @@ class TrustSet:
     def load(self, data: bytes) -> None:
         """Load a bundle that was stored, or that came with the identity, whether or not it has expired.
 
+        One that this version does not understand is marked as `Trust.too_old`. It still keeps older metadata out.
+
         Raises:
             RemoteProtocolError: it is not for the trusted root.
         """
-        bundle = _decode(data)
+        bundle, unknown = decode_stored(data)
         self._follow(bundle.roots)
         self._take_up(data, bundle)
+        if unknown and self.trust is not None:
+            self.trust = replace(self.trust, too_old=unknown)
 
     def update(self, data: bytes, *, now: int) -> bool:
         """Apply a received bundle, and return whether anything is new.
@@ -227,6 +232,20 @@ def roots_of(bundle: bytes) -> tuple[bytes, ...]:
 
 def _decode(data: bytes) -> TrustBundle:
     return codec.decode(TrustBundle, data, limit=MAX_BUNDLE)
+
+
+def decode_stored(data: bytes) -> tuple[TrustBundle, str]:
+    """Return the known fields of a stored bundle, and a must-understand field that this version lacks, if any.
+
+    Raises:
+        RemoteProtocolError: it is corrupt.
+    """
+    try:
+        return _decode(data), ""
+    except TooOldError as error:
+        table = codec.unpack(data, limit=MAX_BUNDLE)
+        table.pop(MUST_UNDERSTAND_KEY, None)
+        return _decode(codec.encode(table)), error.unknown
 
 
 def _first_root(data: bytes) -> Metadata[Root]:

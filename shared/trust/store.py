@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import NEWER_REMEDY, ConfigError, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.expiry import NOTICE
@@ -22,7 +22,7 @@ from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import KeyId, digest
 from fleetfed.shared.wire.fields import Bytes32
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
 if TYPE_CHECKING:
     from fleetfed.shared.trust.metadata import TrustSet
@@ -68,6 +68,7 @@ class TrustStore:
 
     Raises:
         ConfigError: the identity's root is corrupt.
+        StorageError: this version does not understand the state file.
     """
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
@@ -170,7 +171,7 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
     from fleetfed.shared.trust.metadata import TrustSet
 
     try:
-        pinned_set = TrustSet(identity.root)
+        fallback = TrustSet(identity.root)
     except RemoteProtocolError as error:
         raise ConfigError(
             f"the identity directory's {TRUST_DIRECTORY}/root.json is invalid: {error}; {REPAIR}"
@@ -178,7 +179,8 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
     kept = _read(path)
     if kept is not None and _same_fleet(kept, identity, pinned):
         try:
-            trust = TrustSet(kept.root)
+            # Even if the bundle is corrupt, keys that this root has replaced must not count again.
+            trust = fallback = TrustSet(kept.root)
             if kept.bundle:
                 trust.load(kept.bundle)
         except RemoteProtocolError as error:
@@ -191,15 +193,14 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
                 trust.update(identity.bundle, now=0)
             if trust.trust is not None:
                 return trust
-            pinned_set = trust
     if identity.bundle:
         try:
-            pinned_set.load(identity.bundle)
+            fallback.load(identity.bundle)
         except RemoteProtocolError as error:
             _log.warning(
                 "ignoring the identity directory's trust metadata; the coordinator will send a newer version: %s", error
             )
-    return pinned_set
+    return fallback
 
 
 _importing = threading.Lock()
@@ -231,8 +232,10 @@ def _same_fleet(kept: _SavedTrust, identity: Identity, pinned: bytes) -> bool:
 
 
 def _roots(bundle: bytes) -> tuple[bytes, ...]:
+    from fleetfed.shared.trust.metadata import decode_stored
+
     try:
-        return codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE).roots
+        return decode_stored(bundle)[0].roots
     except RemoteProtocolError:
         return ()
 
@@ -242,6 +245,8 @@ def _read(path: Path) -> _SavedTrust | None:
         return codec.decode(_SavedTrust, path.read_bytes(), limit=MAX_BUNDLE + MAX_ROOT + 1024)
     except FileNotFoundError:
         return None
+    except TooOldError as error:
+        raise StorageError(f"cannot read the trust metadata in {path}: {error}. {NEWER_REMEDY}") from error
     except RemoteProtocolError as error:
         _log.warning(
             "ignoring %s because it is corrupt; the coordinator will resend the trust metadata: %s", path, error

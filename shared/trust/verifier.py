@@ -13,6 +13,7 @@ from __future__ import annotations
 import copy
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, TypeVar
@@ -33,6 +34,7 @@ from fleetfed.shared.wire.envelope import (
     fleet_id,
     key_id,
     parse_header,
+    read_version,
     signed_bytes,
 )
 from fleetfed.shared.wire.messages import Manifest, Plan, Revocations
@@ -111,6 +113,21 @@ class Trust:
         return replace(self, expires=0)
 
 
+@dataclass(frozen=True, slots=True)
+class _UnreadList:
+    """A stored revocation list that cannot be read.
+
+    Attributes:
+        version: its signed version; 0 if that is lost too.
+        reason: what an operator needs to know.
+        too_old: its field that this version does not understand; empty if it is corrupt.
+    """
+
+    version: int
+    reason: str
+    too_old: str
+
+
 class Verifier:
     """Verifier of one fleet's messages: it trusts the authority and the members that it certified and did not revoke.
 
@@ -138,6 +155,7 @@ class Verifier:
         self._revoked = RevokedSerials()
         self._revoked_devices: frozenset[str] = frozenset()
         self._have_list = False
+        self._unread: _UnreadList | None = None
         self.policy = Policy()
         self._trust: Trust | None = None
         self.expiry_lead: Callable[[], int] = lambda: 0
@@ -164,7 +182,9 @@ class Verifier:
 
     @property
     def lacks_list(self) -> bool:
-        """Whether the timestamp names a newer revocation list, which is still on its way or is being withheld."""
+        """Whether the timestamp names a newer revocation list, or the stored one awaits its replacement."""
+        if self._unread is not None:
+            return True
         return self._trust is not None and self.list_version < self._trust.revocations
 
     @property
@@ -174,8 +194,15 @@ class Verifier:
 
     @property
     def too_old(self) -> str:
-        """A setting in the trust metadata that this version does not know, or empty."""
-        return self._trust.too_old if self._trust else ""
+        """A field in the trust metadata or the stored revocation list that this version does not know, or empty."""
+        if self._trust and self._trust.too_old:
+            return self._trust.too_old
+        return self._unread.too_old if self._unread else ""
+
+    @property
+    def list_problem(self) -> str:
+        """Why the stored revocation list cannot be read, until it is replaced; otherwise empty."""
+        return self._unread.reason if self._unread else ""
 
     def is_revoked(self, serial: int) -> bool:
         """Return whether the current list revokes the certificate with this serial number."""
@@ -204,8 +231,14 @@ class Verifier:
         """Apply a verified list, and return whether it is new.
 
         Raises:
-            RemoteProtocolError: `REPLAYED`: it is older than the current list.
+            RemoteProtocolError: `REPLAYED`: it is older than the current list, or than a stored one that is unread.
         """
+        if self._unread is not None and revocations.version < self._unread.version:
+            raise RemoteProtocolError(
+                RejectReason.REPLAYED,
+                f"the revocation list (version {revocations.version}) is older than the stored version "
+                f"({self._unread.version})",
+            )
         if self._have_list:
             if revocations.version < self._revocations.version:
                 raise RemoteProtocolError(
@@ -218,7 +251,7 @@ class Verifier:
         self._revocations = revocations
         self._revoked = RevokedSerials(revocations.serials)
         self._revoked_devices = frozenset(revocations.devices)
-        self._have_list = True
+        self._have_list, self._unread = True, None
         for follower in self.followers:
             follower.revoke(revocations)
         return True
@@ -257,6 +290,41 @@ class Verifier:
         """
         issued = parse_header(data).fields.issued_at
         self.revoke(self.open_revocations(data, now=issued or now, short=short))
+
+    def restore_or_wait(self, data: bytes, *, now: int, short: bool = False) -> bool:
+        """Reactivate a stored list as `restore` does, and return whether that worked.
+
+        A list that cannot be read may revoke anyone. So no plan, manifest or commit is accepted until the authority's
+        list arrives in at least the same version. `list_problem` gives the reason meanwhile.
+        """
+        try:
+            self.restore(data, now=now, short=short)
+        except RemoteProtocolError as error:
+            # The list of an earlier fleet or authority is void, and there may be none to replace it.
+            is_foreign = error.reason in (RejectReason.WRONG_FLEET, RejectReason.BAD_CERTIFICATE)
+            if self.lacks_list or not is_foreign:
+                reason = (
+                    f"the stored revocation list cannot be read ({error}), so no update is sent until it is replaced"
+                )
+                too_old = error.unknown if isinstance(error, TooOldError) else ""
+                self._unread = _UnreadList(self._signed_version(data, now), reason, too_old)
+            return False
+        return True
+
+    def _signed_version(self, data: bytes, now: int) -> int:
+        with suppress(RemoteProtocolError):
+            header = parse_header(data)
+            self.header(header, kind=MessageKind.REVOCATIONS, now=header.fields.issued_at or now)
+            return read_version(data)
+        return 0
+
+    def require_list(self) -> None:
+        """Raise `STALE_TRUST` or a `TooOldError` while the stored revocation list cannot be read."""
+        if self._unread is None:
+            return
+        if self._unread.too_old:
+            raise TooOldError(self._unread.too_old)
+        raise RemoteProtocolError(RejectReason.STALE_TRUST, self._unread.reason)
 
     def certificate(self, encoded: bytes, *, now: int) -> Certificate:
         """Verify a certificate: authority, fleet, time, revocation.
@@ -301,6 +369,7 @@ class Verifier:
         """
         if self.too_old:
             raise TooOldError(self.too_old)
+        self.require_list()
         if self._trust is None or not self._trust.expires:
             raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
         own = now + self.expiry_lead()
@@ -321,10 +390,11 @@ class Verifier:
         """Reject a manifest that names a card which the policy does not allow, for training or as a release.
 
         Raises:
-            RemoteProtocolError: `BELOW_POLICY`, or a `TooOldError`.
+            RemoteProtocolError: `BELOW_POLICY` or `STALE_TRUST`, or a `TooOldError`.
         """
         if self.too_old:
             raise TooOldError(self.too_old)
+        self.require_list()
         for card in (manifest.card, *(release.card for release in manifest.releases)):
             if not self.policy.allows_card(card.digest):
                 detail = f"the policy does not allow the model card {card.digest.hex()}"

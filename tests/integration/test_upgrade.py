@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import pytest
 import sqlalchemy as sa
 from fleetfed_testing.local_fleet import LocalFleet, prepared, running
+from fleetfed_testing.newer_data import with_limit
 from fleetfed_testing.next_build import DIE_AT, LIMITED_EPOCHS, NEXT_VERSION, build_next
 from fleetfed_testing.postgresql import PostgreSQL
 from fleetfed_testing.takeovers import NAMES, pair
@@ -253,9 +253,42 @@ async def test_member_is_shown_as_too_old_while_policy_plan_or_card_use_a_new_li
         assert (await one_round())["contributors"] == 3
 
         card = fleet.model.with_suffix(".card")
-        card.write_bytes(msgpack.packb(msgpack.unpackb(card.read_bytes()) | {"limit": 1, "must_understand": ["limit"]}))
+        card.write_bytes(with_limit(card.read_bytes()))
         await fleetfed(newer, "model", "publish", fleet.model, *operator)
         await shown(fleet, old, "not_ready", "ModelCard.limit")
         await restart(fleet, newer, old)
         await shown(fleet, old, "ready")
         assert (await one_round())["contributors"] == 3
+
+
+@pytest.mark.parametrize("name", ["d-03", GATEWAY, COORDINATOR])
+async def test_role_that_is_rolled_back_in_a_round_with_a_new_plan_and_card_returns_once_they_are_gone(
+    tmp_path: Path, newer: Build, name: str
+) -> None:
+    everyone = [COORDINATOR, GATEWAY, "d-01", "d-02", "d-03"]
+    policy, rounds = {"other_cards": OtherCards.ANY}, PATIENT | {"quorum_fraction": 1.0}
+    async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=everyone) as fleet:
+        operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
+        await restart(fleet, newer, *everyone)
+        card = fleet.model.with_suffix(".card")
+        card.write_bytes(with_limit(card.read_bytes()))
+        await fleetfed(newer, "model", "publish", fleet.model, *operator)
+        await fleet.held_by_all(2)
+        fleet.hold("d-01")
+        await fleet.begin(1, epochs=LIMITED_EPOCHS)
+        await fleet.answered(2)
+
+        await restart(fleet, {}, name)
+        if name == COORDINATOR:
+            assert "too old to understand ModelCard.limit" in await fleetfed({}, "round", "start", *operator, code=5)
+        else:
+            await shown(fleet, name, "not_ready", ".limit")
+            await fleet.ask(Command.ROUND_PAUSE)
+        fleet.release("d-01")
+        await fleet.finished(1)
+        restored = await fleet.ask(Command.MODEL_ROLLBACK, version=1)
+        await fleet.held_by_all(restored["version"])
+        await fleet.begin(1, start_when=3)
+        assert (await fleet.finished(2))["contributors"] == 3
+        await shown(fleet, "d-03", "ready")
+        await shown(fleet, GATEWAY, "ready")

@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.delivered import owners_part
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, TooOldError
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.metadata import parse_files
+from fleetfed.shared.trust.metadata import decode_stored, parse_files
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp
 from fleetfed.shared.wire import codec
@@ -54,7 +54,7 @@ class OnlineTrust:
         self._revocations = revocations
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
-        self._parts = _decode(self.store.kept or identity.bundle)
+        self._parts, self._unknown = decode_stored(self.store.kept or identity.bundle)
         self.due = 0
         """When `renew` must be called, in unix milliseconds."""
 
@@ -111,10 +111,13 @@ class OnlineTrust:
         """Sign the current metadata again if that is due; return whether anything changed.
 
         Raises:
-            RemoteProtocolError: the owners' part has expired, so nothing can be signed as current.
+            RemoteProtocolError: the owners' part has expired, or this version does not understand the bundle.
             ConfigError: the identity directory lacks keys that the root lists.
         """
         self.due = now + _RETRY
+        if self._unknown:
+            # Signing only the known fields would drop this one for the whole fleet.
+            raise TooOldError(self._unknown)
         return self._sign(self._parts, now, fresh=False)
 
     def _sign(self, parts: TrustBundle, now: int, *, fresh: bool) -> bool:
@@ -142,7 +145,7 @@ class OnlineTrust:
         if len(data) > MAX_BUNDLE:
             raise tuf.bad(f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE} bytes")
         self.store.take(data, now=now)
-        self._parts = signed
+        self._parts, self._unknown = signed, ""
         self.due = now + TIMESTAMP_LIFETIME // 2
         return True
 

@@ -30,7 +30,7 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, r
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, FilePart, MetricReport, PublishedVersion, VersionDetails, VersionPage
-from fleetfed.shared.errors import RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import limits
 
@@ -94,7 +94,7 @@ class ModelCommands:
         """Publish an earlier version again as the next one."""
         check_no_round(self.machine, "model rollback")
         source, latest, now = find_version(self.store, command.version), self.versions.recent[0], self.clock()
-        if source.sha256 == latest.sha256:
+        if (source.sha256, source.card) == (latest.sha256, latest.card):
             raise CommandError(
                 "same_model", f"the latest version ({latest.version}) is already identical to version {source.version}"
             )
@@ -174,8 +174,8 @@ class ModelCommands:
         return apply
 
     def _loses_names(self, record: VersionRecord) -> str:
-        # A corrupt card must not prevent its own replacement.
-        with suppress(StorageError):
+        # A card that is corrupt or not understood must not prevent its own replacement.
+        with suppress(ConfigError, StorageError):
             named = self.versions.recent and self.versions.card(self.versions.recent[0]).class_names
             if named and (card := self.versions.card(record)).classes and not card.class_names:
                 return (

@@ -8,7 +8,7 @@ import math
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import validate
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError, StorageError, TooOldError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.metric import Score
@@ -31,7 +31,7 @@ def revalidate(registry: ModelRegistry, guard: DivergenceGuard) -> None:
         for release in registry.releases.named:
             file, card = (unwrap(ref, blobs.get(ref.digest)) for ref in (release.file, release.card))
             released[release.version] = dict(validate(evaluator, file, ModelCard.decode(card)).values)
-    except (ConfigError, StorageError) as error:
+    except (ConfigError, StorageError, TooOldError) as error:
         _log.warning("the stored scores cannot be checked against the validation set: %s", error)
         return
     _log.info("the validation set has changed, so the latest version and the releases were evaluated again")

@@ -21,7 +21,14 @@ from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
 from fleetfed.shared.control.limits import Limit
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import (
+    ConfigError,
+    LocalProtocolError,
+    RejectReason,
+    RemoteProtocolError,
+    StorageError,
+    TooOldError,
+)
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.step import step_bound, step_rms
@@ -133,12 +140,18 @@ class Versions:
         """Return a version's model card; the last one stays in memory, since it hardly ever changes.
 
         Raises:
+            ConfigError: This version of FleetFed does not understand it.
             StorageError: It is corrupt.
         """
         last = self._card
         if last is None or last[0] != version.card:
             try:
                 last = self._card = (version.card, ModelCard.decode(self._blobs.get(version.card)))
+            except TooOldError as error:
+                raise ConfigError(
+                    f"model version {version.version} cannot be used: {error.detail}, or choose another model with "
+                    "`fleetfed model rollback` or `fleetfed model publish`"
+                ) from error
             except RemoteProtocolError as error:
                 raise StorageError(f"the stored model card is corrupt: {error}") from error
         return last[1]
@@ -235,11 +248,13 @@ class Versions:
         """Return the record of a rollback: a new version with an old file and the server's old state.
 
         Raises:
-            ConfigError: The old file is no longer kept, or the policy does not allow its card.
+            ConfigError: The old file is no longer kept, or its card is not understood or not allowed.
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
         if source.file is None:
             raise ConfigError(f"the file for version {source.version} is no longer kept. See storage.keep_versions.")
+        # Rounds could not continue from a card that this version does not understand.
+        self.card(source)
         full = make_publishable(self._blobs.get(source.file), level=_FILE_LEVEL, chunk=self._chunk)
         # The card as it was published is gone if another architecture came in between.
         card = publishable_card(self._blobs.get(source.card), chunk=self._chunk)

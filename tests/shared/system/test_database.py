@@ -58,3 +58,19 @@ def test_invalid_write_version_in_database_header_is_detected_on_open(tmp_path: 
     path.write_bytes(content)
     with pytest.raises(CorruptStateError, match="header is invalid"):
         open_database(path, schema=SCHEMA, version=1)
+
+
+def test_missing_columns_tables_and_indexes_are_added_and_unknown_ones_stay(tmp_path: Path) -> None:
+    path, older = tmp_path / "items.db", "CREATE TABLE item (id INTEGER PRIMARY KEY AUTOINCREMENT) STRICT;"
+    newer = """
+    CREATE TABLE item (id INTEGER PRIMARY KEY AUTOINCREMENT, note TEXT, owner TEXT NOT NULL DEFAULT 'a;b') STRICT;
+    CREATE INDEX by_owner ON item (owner);
+    CREATE TABLE added (name TEXT UNIQUE);
+    """
+    for schema in (older, newer, older):
+        with closing(open_database(path, schema=schema, version=1)) as database:
+            database.execute("INSERT INTO item (id) VALUES (NULL)")
+    with closing(open_database(path, schema=newer, version=1)) as database:
+        rows = database.execute("SELECT id, note, owner FROM item INDEXED BY by_owner").fetchall()
+        assert rows == [(number, None, "a;b") for number in (1, 2, 3)]
+        assert database.execute("SELECT name FROM added").fetchall() == []

@@ -23,17 +23,20 @@ def test_format_1_state_directory_is_rejected_and_left_unchanged(tmp_path: Path)
     assert [path.name for path in tmp_path.iterdir()] == ["status.json"]
 
 
-def test_a_device_discards_the_state_of_another_format_but_not_its_ledger(
+def test_a_device_discards_the_state_of_another_format_but_not_its_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as newer:
         newer.setattr(state_directory, "FORMAT", FORMAT + 1)
         store = DeviceStore(tmp_path)
         store.raise_floor(7)
+        store.save_revocations(b"list")
+        (tmp_path / "optimizer.bin").touch()
         store.debit("fleet", PrivacySpending(participations=2))
         store.close()
     with caplog.at_level(logging.WARNING):
         store = DeviceStore(tmp_path)
     store.close()
     assert f"has format {FORMAT + 1}" in caplog.text
-    assert (store.floor, store.spending("fleet").participations) == (0, 2)
+    assert (store.floor, store.revocations(), store.spending("fleet").participations) == (7, b"list", 2)
+    assert not (tmp_path / "optimizer.bin").exists()

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.newer_data import with_limit
 from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
@@ -197,6 +198,47 @@ def test_corrupt_state_file_falls_back_to_the_identity_bundle(tmp_path: Path, co
     (tmp_path / "t").write_bytes(content)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")))
     assert verifier.policy.version == 3
+    assert store.take(owners.bundle(), now=NOW)
+
+
+def test_stored_bundle_with_an_unknown_field_is_too_old_and_keeps_older_metadata_out(tmp_path: Path) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    identity, old = member(owners, "d-1"), owners.bundle()
+    owners.next()
+    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    saved = _read(path)
+    assert saved is not None
+    path.write_bytes(codec.encode(replace(saved, bundle=with_limit(saved.bundle))))
+    store, verifier = opened(path, identity)
+    with pytest.raises(RemoteProtocolError, match="bad_metadata"):
+        store.take(old, now=NOW)
+    assert (verifier.too_old, store.kept) == ("TrustBundle.limit", with_limit(saved.bundle))
+    owners.next()
+    assert store.take(owners.bundle(), now=NOW)
+    assert not verifier.too_old
+
+
+def test_state_file_with_an_unknown_field_is_an_error_and_stays(tmp_path: Path) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
+    path.write_bytes(newer := with_limit(path.read_bytes()))
+    with pytest.raises(StorageError, match=r"too old to understand _SavedTrust\.limit"):
+        opened(path, member(owners, "d-1"))
+    assert path.read_bytes() == newer
+
+
+def test_corrupt_stored_bundle_does_not_bring_back_replaced_keys(tmp_path: Path) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    identity, old = member(owners, "d-1"), owners.bundle()
+    owners.timestamp_key = key("replacement")
+    owners.root_()
+    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    saved = _read(path)
+    assert saved is not None
+    path.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
+    store, _ = opened(path, identity)
+    with pytest.raises(RemoteProtocolError, match="bad_metadata"):
+        store.take(old, now=NOW)
     assert store.take(owners.bundle(), now=NOW)
 
 

@@ -1,0 +1,82 @@
+"""Discard what a newer version has stored and this one does not understand, so that it starts after a rollback.
+
+Versions, releases, trust metadata, revocations and the privacy account are never discarded.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, PLAN, PREVIOUS
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
+from fleetfed.shared.errors import RemoteProtocolError, StorageError, TooOldError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import MessageKind, decode_message
+from fleetfed.shared.wire.messages import Manifest, Outcome, Plan, RoundEnd
+
+_log = logging.getLogger(__name__)
+
+
+def discard_unknown(context: Context) -> None:
+    """Discard the manifests, round settings and open round that are not understood. Call this before loading them."""
+    store = context.store
+    with store.transaction():
+        for name in (MANIFEST, PREVIOUS):
+            if reason := _why_too_old(store.document(name), lambda raw: decode_message(Manifest, raw)):
+                _log.warning("discarded a stored manifest: %s", reason)
+                store.delete_document(name)
+        reason = _why_too_old(store.document(RUN), lambda raw: codec.decode(RunRequest, raw, limit=len(raw)))
+        if reason:
+            _pause(context, reason)
+        for record in store.rounds(limit=1):
+            if not record.outcome and (reason := reason or _why_not_resumed(context, record)):
+                _abort(context, record, reason)
+
+
+def _pause(context: Context, reason: str) -> None:
+    """Replace the operator's settings. The unknown one may be a limit, so no round opens without a new command."""
+    problem = f"{reason}, or start rounds with other settings by `fleetfed round start`"
+    _log.warning("rounds are paused: %s", problem)
+    run = RunRequest(desired_state=DesiredState.PAUSE, config=context.config.rounds, problem=problem)
+    context.store.put_document(RUN, codec.encode(run))
+
+
+def _why_not_resumed(context: Context, record: RoundRecord) -> str:
+    """Return why this version is too old for a round's plan or model card; empty if it is not."""
+    base = context.store.version(record.base)
+    try:
+        card = None if base is None else context.blobs.get(base.card)
+    except StorageError:
+        # `repair` rebuilds it.
+        card = None
+    return _why_too_old(record.plan, lambda raw: decode_message(Plan, raw)) or _why_too_old(card, ModelCard.decode)
+
+
+def _abort(context: Context, record: RoundRecord, reason: str) -> None:
+    """End the open round without loading it. Its charge stays in the privacy account."""
+    store, now = context.store, context.clock()
+    _log.warning("round %d: aborted: %s", record.number, reason)
+    report = record.report | {"expected": 0}
+    store.update_round(replace(record, outcome=Outcome.ABORTED, reason=reason, closed=now, report=report))
+    store.forget_words(record.number)
+    end = RoundEnd(round=record.number, plan=record.plan_hash, outcome=Outcome.ABORTED, reason=reason)
+    store.put_document(PLAN, context.signer.sign(MessageKind.ROUND_END, end, now=now, round=record.number).encode())
+
+
+def _why_too_old(raw: bytes | None, decode: Callable[[bytes], object]) -> str:
+    """Return why this version is too old for stored bytes; empty if it is not."""
+    try:
+        if raw is not None:
+            decode(raw)
+    except TooOldError as error:
+        return error.detail
+    except RemoteProtocolError:
+        # Whoever loads it reports the corruption with its remedy.
+        return ""
+    return ""

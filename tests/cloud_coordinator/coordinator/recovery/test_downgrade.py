@@ -1,0 +1,86 @@
+"""A coordinator that is rolled back while the fleet uses a field that it must understand."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgpack
+import pytest
+from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.newer_data import signed_with_limit, with_limit
+
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.shared.clock import DAY
+from fleetfed.shared.wire.messages import Command, Outcome
+from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
+
+
+@pytest.fixture
+async def training(start: Start) -> World:
+    """A coordinator that has made version 2, and whose round 2 is open."""
+    world = start("own")
+    await train(world, 1)
+    assert world.plan()[0].round == 2
+    return world
+
+
+async def outcomes(world: World) -> list[str]:
+    return [row["outcome"] for row in (await world.ask(Command.ROUND_LIST)).result["rounds"]]
+
+
+async def test_unknown_card_aborts_the_round_and_rejects_commands_until_a_model_rollback(training: World) -> None:
+    blobs, latest = training.coordinator.context.blobs, training.coordinator.versions.recent[0]
+    (card,) = blobs.put(with_limit(blobs.get(latest.card)))
+    training.store.update_version(replace(latest, card=card))
+    await training.restart()
+    assert (training.end().round, training.end().outcome) == (2, Outcome.ABORTED)
+    await train(training, 0)
+    assert "ModelCard.limit" in (await training.ask(Command.ROUND_STATUS)).result["waiting_for"]
+    for command in (Command.ROUND_START, Command.ROUND_EVALUATE, Command.MODEL_SHOW):
+        assert "too old to understand ModelCard.limit" in (await training.ask(command)).detail
+    assert not (await training.ask(Command.MODEL_ROLLBACK, version=1)).error
+    assert "ModelCard.limit" in (await training.ask(Command.MODEL_ROLLBACK, version=2)).detail
+    assert not (await training.ask(Command.ROUND_START)).error
+    await train(training, 1)
+    assert await outcomes(training) == ["committed", "aborted", "committed"]
+
+
+async def test_unknown_plan_aborts_only_its_round(training: World) -> None:
+    (record,) = training.store.rounds(limit=1)
+    training.store.update_round(replace(record, plan=signed_with_limit(record.plan, training.fleet.coordinator)))
+    await training.restart()
+    assert "Plan.limit" in training.end().reason
+    await train(training, 1)
+    assert await outcomes(training) == ["committed", "aborted", "committed"]
+
+
+async def test_unknown_round_settings_pause_rounds_despite_autostart(training: World) -> None:
+    training.store.put_document(RUN, with_limit(training.store.document(RUN) or b""))
+    await training.restart()
+    await train(training, 0)
+    status = (await training.ask(Command.ROUND_STATUS)).result
+    assert (status["state"], "RunRequest.limit" in status["waiting_for"]) == ("paused", True)
+    assert not (await training.ask(Command.ROUND_START)).error
+    await train(training, 1)
+    assert await outcomes(training) == ["committed", "aborted", "committed"]
+
+
+async def test_unknown_manifest_is_signed_again_and_the_round_resumes(training: World) -> None:
+    before, signed = training.manifest(), training.store.document(MANIFEST) or b""
+    training.store.put_document(MANIFEST, signed_with_limit(signed, training.fleet.coordinator))
+    await training.restart()
+    assert training.manifest() == before
+    await train(training, 1)
+    assert await outcomes(training) == ["committed", "committed"]
+
+
+async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_opens_no_round(start: Start) -> None:
+    world = start("own", autostart=False)
+    path = world.config.state / "trust.bin"
+    saved = msgpack.unpackb(path.read_bytes())
+    path.write_bytes(newer := msgpack.packb(saved | {"bundle": with_limit(saved["bundle"])}))
+    world.clock.now += DAY
+    await world.restart()
+    assert "too old to understand TrustBundle.limit" in (await world.ask(Command.ROUND_START)).detail
+    assert path.read_bytes() == newer

@@ -1,0 +1,143 @@
+"""Covers a device that is rolled back while the fleet uses a field that it must understand."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.device_site import CARD, MODEL, Site
+from fleetfed_testing.newer_data import signed_with_limit, with_limit
+
+from fleetfed.device.serving.applications import choose
+from fleetfed.device.serving.directory import ReleaseDirectory
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.shared.errors import StorageError
+from fleetfed.shared.system.files import add_checksum, strip_checksum
+from fleetfed.shared.system.mirrored_file import MirroredFile
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.blobs import make_publishable
+from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.revocations import short_list
+from fleetfed.shared.wire.topics import Broadcast
+from tests.device.storage import test_store as stored
+
+NEWER_CARD = make_publishable(with_limit(CARD.encode()))
+
+
+def rolled_back(directory: Path) -> DeviceStore:
+    """Return a store that held version 1 with a card that it does not understand now."""
+    store = DeviceStore(directory)
+    stored.with_version_one(store)
+    store.close()
+    (card,) = (directory / "cards").iterdir()
+    card.write_bytes(add_checksum(with_limit(CARD.encode())))
+    return DeviceStore(directory)
+
+
+def test_unknown_card_is_discarded_but_floor_and_architecture_stay_over_restarts(tmp_path: Path) -> None:
+    store = rolled_back(tmp_path)
+    assert (store.models, store.durable_state().models, store.has_card(stored.CARD.ref.digest)) == ((), (), False)
+    store.raise_floor(2)
+    store.close()
+    store = DeviceStore(tmp_path)
+    other = stored.fetched(store, make_publishable(replace(CARD, name="other").encode()))
+    stored.rejects_step(store, lambda: store.install_card(other, Policy()))
+    assert store.floor == 2
+    store.close()
+
+
+def test_step_is_measured_from_the_discarded_model_once_its_card_is_understood(tmp_path: Path) -> None:
+    store = rolled_back(tmp_path)
+    store.install_card(stored.fetched(store, stored.CARD), Policy())
+    file = stored.step_of(MODEL.data, 1, 0.5)[0]
+    stored.fetched(store, make_publishable(file))
+    stored.rejects_step(store, lambda: store.install(stored.manifest(2, file), policy=Policy(largest_step=0.4)))
+    store.install(stored.manifest(2, file), policy=Policy(largest_step=0.6))
+    assert [each.version for each in store.models] == [2, 1]
+    store.close()
+
+
+def test_unknown_release_stays_for_applications_and_keeps_older_decisions_out(tmp_path: Path) -> None:
+    store, directory = DeviceStore(tmp_path), ReleaseDirectory(tmp_path / "release")
+    model = stored.with_version_one(store)
+    about = {"version": 2, "suffix": ".tflite", "sha256": model.sha256.hex(), "decided": 20}
+    released = directory.put(store.model_path(model), with_limit(CARD.encode()), about)
+    directory.discard_corrupt()
+    assert (directory.current(), released.card.exists(), released.model.exists()) == (None, True, True)
+
+    def is_chosen(decided: int) -> bool:
+        release = Release(version=1, sha256=model.sha256, card=stored.CARD.ref, file=stored.CARD.ref, decided=decided)
+        return choose((release,), store, directory, device="d-1", site="north", labels={}, reuse=True) is not None
+
+    assert (is_chosen(10), is_chosen(30)) == (False, True)
+    store.close()
+
+
+def test_unknown_answer_is_discarded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, encode = DeviceStore(tmp_path), codec.encode
+    with monkeypatch.context() as newer:
+        newer.setattr(codec, "encode", lambda value: with_limit(encode(value)))
+        stored.put(store, 1)
+    store.close()
+    store = DeviceStore(tmp_path)
+    assert (store.durable_state().answer, list((tmp_path / "answers").iterdir())) == (None, [])
+    store.close()
+
+
+@pytest.mark.parametrize("name", ["record", "ledger"])
+def test_unknown_floor_or_ledger_stops_the_device_and_stays_on_disk(tmp_path: Path, name: str) -> None:
+    store, path = DeviceStore(tmp_path), tmp_path / name
+    store.debit("fleet", PrivacySpending(participations=1))
+    store.close()
+    if name == "record":
+        record = MirroredFile(path)
+        record.write(with_limit(record.read() or b""))
+    else:
+        path.write_bytes(add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
+    before = path.read_bytes()
+    with pytest.raises(StorageError, match=rf"{name}: .* too old to understand \w+\.limit.* Install the FleetFed"):
+        DeviceStore(tmp_path)
+    assert path.read_bytes() == before
+
+
+def test_device_with_an_unknown_released_card_is_too_old_but_trains(site: Site) -> None:
+    sha256, manifest = hashlib.sha256(MODEL.data).digest(), site.manifest
+    release = Release(version=1, sha256=sha256, card=NEWER_CARD.ref, file=manifest.full, decided=1)
+    site.gateway.publish_model(replace(manifest, releases=(release,)), (*site.blobs, NEWER_CARD))
+    site.thread()
+    site.wait_status(lambda status: "ModelCard.limit" in status["not_ready_reason"])
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].too_old == "ModelCard.limit")
+    site.next_plan()
+    site.update()
+    site.gateway.publish_model(replace(manifest, releases=(replace(release, card=manifest.card, decided=2),)), ())
+    site.gateway.wait(lambda: not site.gateway.presence["d-1"].too_old)
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True], ids=["unknown field", "corrupt"])
+def test_device_with_an_unreadable_revocation_list_sends_no_update_until_it_is_replaced(
+    site: Site, is_corrupt: bool
+) -> None:
+    path, topic = site.directory / "state/revoked", site.gateway.topics.broadcast(Broadcast.REVOKED_SHORT)
+    newer = signed_with_limit(site.fleet.revocations(3, ()), site.fleet.signer("authority", Role.AUTHORITY, "_"))
+    content = newer[:40] if is_corrupt else newer
+    path.parent.mkdir()
+    path.write_bytes(content)
+    site.publish_model()
+    site.next_plan()
+    site.thread()
+    status = site.wait_status(lambda status: status["rejected"].keys() & {"stale_trust", "unknown_version"})
+    assert "revocation list cannot be read" in status["not_ready_reason"]
+    if not is_corrupt:
+        site.gateway.wait(lambda: site.gateway.presence["d-1"].too_old == "Revocations.limit")
+        site.gateway.publish(topic, short_list(site.fleet.revocations(2, ())))
+        site.wait_status(lambda status: status["rejected"].get("replayed"))
+    assert (site.gateway.updates, site.status["model_version"], path.read_bytes()) == ([], 0, content)
+    site.gateway.publish(topic, short_list(site.fleet.revocations(4, ())))
+    site.wait_status(lambda status: status["model_version"] == 1 and not status["not_ready_reason"])
+    site.next_plan()
+    site.update()

@@ -1,0 +1,47 @@
+"""Covers a verifier whose stored revocation list cannot be read."""
+
+from __future__ import annotations
+
+import pytest
+from fleetfed_testing.newer_data import signed_with_limit
+from fleetfed_testing.signed_fleet import SignedFleet
+
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.wire.envelope import parse_header
+from fleetfed.shared.wire.messages import Revocations
+
+FLEET = SignedFleet(policy=UNRESTRICTED)
+LIST = FLEET.revocations(3, (77,))
+NEWER = signed_with_limit(LIST, FLEET.signer("authority", Role.AUTHORITY, "_"))
+
+
+@pytest.mark.parametrize(
+    ("stored", "reason"),
+    [(NEWER, "unknown_version"), (parse_header(NEWER).encode(), "unknown_version"), (LIST[:-1], "stale_trust")],
+    ids=["unknown field", "unknown field in the short list", "corrupt body"],
+)
+def test_nothing_is_accepted_until_a_list_of_the_same_version_arrives(stored: bytes, reason: str) -> None:
+    verifier, now, plan, manifest = FLEET.verifier(), FLEET.time(), FLEET.plan()[0], FLEET.model(1)[0]
+    assert not verifier.restore_or_wait(stored, now=now, short=True)
+    assert verifier.lacks_list
+    assert verifier.too_old == ("Revocations.limit" if reason == "unknown_version" else "")
+    with pytest.raises(RemoteProtocolError, match="replayed"):
+        verifier.revoke(Revocations(version=2))
+    with pytest.raises(RemoteProtocolError, match=reason):
+        verifier.check_plan(plan, now=now)
+    with pytest.raises(RemoteProtocolError, match=reason):
+        verifier.check_manifest(manifest)
+    with pytest.raises(RemoteProtocolError, match=reason):
+        verifier.require_list()
+    assert verifier.restore_or_wait(LIST, now=now)
+    assert (verifier.too_old, verifier.list_problem, verifier.is_revoked(77)) == ("", "", True)
+    verifier.check_plan(plan, now=now)
+
+
+def test_version_in_a_list_with_a_wrong_signature_blocks_no_replacement() -> None:
+    verifier = FLEET.verifier()
+    verifier.restore_or_wait(LIST.replace(b"version\x03", b"version\x7f", 1), now=FLEET.time())
+    assert "bad_signature" in verifier.list_problem
+    assert verifier.revoke(Revocations(version=1))
