@@ -183,8 +183,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",
         f"Report: {directory / 'report.html'} (see also report.json, {report.metric}.png and logs/ next to it)",
-        f"Model, as applications on each device see it: {released / 'model.tflite'}",
-        f'  from fleetfed.device import CurrentModel; CurrentModel("{released}").predict(x)',
+        *_release_lines(released),
         "",
         *(f"{'' if at else 'Next:':<6}{step:<{width}}  {purpose}" for at, (step, purpose) in enumerate(next_steps)),
     ]
@@ -197,3 +196,12 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
 def _compared(name: str, ours: float, theirs: float) -> str:
     ratio = f"{theirs / ours:.1f}x" if ours else "-"
     return f"  {name:<28}{format_size(ours):>12}{format_size(theirs):>12}{ratio:>8}"
+
+
+def _release_lines(released: Path) -> list[str]:
+    if not (released / "model.json").exists():
+        return ["No version is released to applications yet, because none has scored better than guessing."]
+    return [
+        f"Model, as applications on each device see it: {released / 'model.tflite'}",
+        f'  from fleetfed.device import CurrentModel; CurrentModel("{released}").predict(x)',
+    ]

@@ -320,7 +320,7 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
     """Upload a model file, and publish it as the next version to train.
 
-    Applications keep their release, unless this is the first model. See `fleetfed release promote`.
+    Applications keep their release, unless this is the first trained model. See `fleetfed release promote`.
     """
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
     from fleetfed.sdk.client.models import upload_model

@@ -263,6 +263,11 @@ def _check(options: argparse.Namespace) -> int:
             f"join`, or this command with `sudo -u '#{owner.st_uid}'`"
         )
     config = _load_config(options.config, for_data=options.json or options.model is not None)
+    if owner := other_owner(config.state):
+        raise ConfigError(
+            f"root must not load the models in {config.state}, which another account controls. Run `sudo fleetfed "
+            f"join`, or this command with `sudo -u '#{owner.st_uid}'`"
+        )
     if options.json:
         return _print_trial(config, options.task)
     # Imported late, after the directory of the user's modules was added to the search path.

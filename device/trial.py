@@ -32,6 +32,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Plan, Quan
 
 BITS: Final = 4
 """Bits per value of a trial's update."""
+_MOST_EXAMPLES: Final = 1000
 _LONGEST_PROBLEM: Final = 1000
 
 
@@ -41,6 +42,8 @@ def run_trial(config: DeviceConfig) -> dict[str, str]:
     The checks are ``runtime``, ``data`` and ``training``, and each needs those before it. The last also needs a model.
     """
     found = {}
+    # The trial has no cache, and runs next to the device. One step needs few examples.
+    config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MOST_EXAMPLES)))
     with scratch_settings(config) as own, latest_model(config) as latest:
         card, file = latest[1:] if latest else (None, None)
         check = "runtime"

@@ -152,6 +152,8 @@ class TrainingWorker:
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
         self._repeat_pause = LOOK_AGAIN
+        self._is_resting = False
+        self._repetition = threading.Event()
         self.data = DataState()
         self.latest: tuple[ModelCard, Path] | None = None
 
@@ -182,6 +184,13 @@ class TrainingWorker:
         if check != self._check:
             self._check = check
             self.start(check)
+
+    def rest(self, is_resting: bool) -> None:
+        """Repeat no failed training while the device rests, for example because its owner has paused it."""
+        with self._lock:
+            self._is_resting = is_resting
+            if is_resting:
+                self._repetition.set()
 
     def finish_training(self) -> None:
         """End the training after the current batch, with a result."""
@@ -388,10 +397,10 @@ class TrainingWorker:
         with self._lock:
             if self._stopping or not self._errors:
                 return
-            if self._thread is not None:
+            if self._thread is not None or self._is_resting:
                 self._repeat_later(job)
                 return
-            self._cancel = threading.Event()
+            self._cancel = self._repetition = threading.Event()
             self._next = _Repetition(job), self._cancel
             self._start_thread()
 

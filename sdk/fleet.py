@@ -139,7 +139,7 @@ class Fleet:
     def publish(self, model: Any) -> int:
         """Publish a model in any form that `simulate` accepts, and return its version number.
 
-        The fleet trains from it. Applications keep their release, unless this is the first model.
+        The fleet trains from it. Applications keep their release, unless this is the first trained model.
         """
         run, timeout = as_run(model), max(self._timeout, _FOR_MODELS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))

@@ -48,7 +48,7 @@ def _compare(
 ) -> tuple[Outcomes, _Problems]:
     """Return the new release's outcomes, and the checks in which it is worse. If there are any, the old one runs."""
     outcomes = start_new()
-    failed = _failed(outcomes)
+    failed = _failed(outcomes, before)
     # A machine without a connection is out of reach. So an outage before the switch is no excuse for that.
     if all(before.get(key) and key[1] != Check.CONNECTION for key in failed):
         return outcomes, {}
@@ -58,13 +58,16 @@ def _compare(
     passed = {key for key, problem in after.items() if not problem}
     # The new release may have damaged something that the old one needs too.
     passed |= {key for key, problem in before.items() if not problem and _is_self_contained(key)}
+    if not after:
+        # Nothing shows that the old release is as bad.
+        passed |= set(filter(_is_self_contained, failed))
     worse = {key: problem for key, problem in failed.items() if key in passed}
     if any(map(_is_self_contained, worse)):
         return outcomes, worse
 
     # An outage may also have ended, so the new release gets a second chance.
     outcomes = start_new()
-    worse = {key: problem for key, problem in _failed(outcomes).items() if key in passed}
+    worse = {key: problem for key, problem in _failed(outcomes, before).items() if key in passed}
     if worse:
         start_old(False)
     return outcomes, worse
@@ -74,8 +77,17 @@ def _problems(outcomes: Outcomes) -> _Problems:
     return {(name, check): problem for name, each in outcomes.items() for check, problem in each.checks.items()}
 
 
-def _failed(outcomes: Outcomes) -> _Problems:
-    return {key: problem for key, problem in _problems(outcomes).items() if problem}
+def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
+    """Return the failed checks, and the trainings that the old release passed and the new one did not even try."""
+    found = _problems(outcomes)
+    failed = {key: problem for key, problem in found.items() if problem}
+    for (service, name), problem in before.items():
+        if problem or not name.endswith(Check.TRAINING) or (service, name) in found:
+            continue
+        data = service, name.removesuffix(Check.TRAINING) + Check.DATA
+        if found.get(data) == "":
+            failed[service, name] = "the data is usable, but this release finds no model that it can read"
+    return failed
 
 
 def _is_self_contained(key: tuple[str, str]) -> bool:

@@ -562,6 +562,7 @@ class DeviceRuntime:
     def _announce_rest(self) -> None:
         """Announce that the device rests, or is ready again. A busy device sends its update before it rests."""
         condition = str(self._readiness.current.missing or "")
+        self._worker.rest(bool(condition))
         if not condition or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
             self._announcer.report_rest(condition, paused=bool(self._readiness.paused))
 

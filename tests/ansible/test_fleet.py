@@ -129,6 +129,9 @@ def test_secrets_reach_only_their_service(bed: Bed) -> None:
 
 
 def test_application_is_notified_of_a_release_and_can_read_no_keys_or_data(bed: Bed) -> None:
+    # The application needs a model to start, and the first rounds may not have released one.
+    bed.fleetfed("release", "promote", str(bed.fleetfed("model", "list")["versions"][0]["version"]))
+    bed.wait(FIRST, f"test -e {DEVICE}/state/release/model.json")
     bed.shell(FIRST, "cat > /etc/systemd/system/vision.service; systemctl start vision", stdin=APPLICATION)
     assert_trains(bed, 3)
     latest = bed.fleetfed("model", "list")["versions"][0]["version"]

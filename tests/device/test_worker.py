@@ -6,6 +6,7 @@ import dataclasses
 import queue
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -226,3 +227,19 @@ def test_a_fault_ends_without_another_round_and_no_update_is_sent(monkeypatch: p
     running.join(PATIENCE)
     assert done[-1] == DataState()
     assert not any(isinstance(each, TrainingDone) for each in done)
+
+
+def test_a_resting_device_repeats_no_failed_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    timers: list[Callable[[], None]] = []
+    monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(partial(timer.function, *timer.args)))
+    trainer = Fixed(ZeroDivisionError())
+    running = TrainingWorker(trainer, lambda _: None)
+    run_rounds(running, *[job()] * worker.MOST_FAILURES)
+    trainer.result = trained()
+    faults = []
+    for is_resting in (True, False):
+        running.rest(is_resting)
+        timers[-1]()
+        running.join(PATIENCE)
+        faults.append(bool(running.fault))
+    assert faults == [True, False]

@@ -56,6 +56,7 @@ async def test_pytorch_fleet_and_simulation_produce_the_same_model(
         await local.until(lambda status: True)
         run = await asyncio.to_thread(fleetfed.Fleet(local.directory.operator).fit, ROUNDS, progress=False)
         assert await local.held_by_all(ROUNDS + 1) == run.sha256
+        await asyncio.to_thread(wait_until, (local.directory.role("d-01") / "state/release/model.json").exists)
         application = CurrentModel(local.directory.role("d-01") / "state/release", module=cnn())
         await asyncio.to_thread(wait_until, lambda: application.predict(X[0]).size and application.version > 1)
     trained = cnn()
@@ -90,6 +91,7 @@ async def test_device_with_another_base_says_so_while_the_others_train(
         fleet = fleetfed.Fleet(local.directory.operator)
         run = await asyncio.to_thread(fleet.fit, 2, progress=False)
         await asyncio.to_thread(wait_until, lambda: "other_base" in str(fleet.request(Command.FLEET_DEVICES)))
+        await asyncio.to_thread(wait_until, (local.directory.role("d-01") / "state/release/model.json").exists)
         assert not (local.directory.role("d-03") / "state/release/model.json").exists()
     assert [row["contributors"] for row in run.history] == [2, 2]
     assert run.state_dict().keys() == {"1.weight", "1.bias"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -34,6 +35,7 @@ from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control.states import State
+from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan, Release
@@ -177,7 +179,11 @@ class ReleaseObserver(Observer):
         scored = next(each for each in recent if each.version == number)
         # A new model may still be guessing, and a version that is not due yet may recover.
         is_due = registry.releases.is_due(number, 1 if self.machine.state is State.FINISHED else self._config.every)
-        if is_due and (collapse := self._collapse(scored, monitor)):
+        collapse = ""
+        # After a rollback of the software, the card may be unreadable. The status must then still work.
+        with suppress(ConfigError, StorageError):
+            collapse = self._collapse(scored, monitor) if is_due else ""
+        if collapse:
             return [
                 f"releases are blocked: {collapse}. Check the round settings and the devices' data. To release it "
                 f"anyway, run `{promote}`"

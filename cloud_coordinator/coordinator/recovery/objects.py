@@ -46,10 +46,11 @@ def repair(registry: ModelRegistry) -> None:
     """
     store, blobs, versions = registry.context.store, registry.context.blobs, registry.versions
     corrupt, stored = blobs.discard_corrupt(), store.document(MANIFEST)
+    if stored is None and versions.recent:
+        # `discard_unknown` has deleted a newer version's manifest.
+        registry.store_manifest(registry.context.clock())
+        stored = store.document(MANIFEST)
     if stored is None:
-        if versions.recent:
-            # `discard_unknown` has deleted a newer version's manifest.
-            registry.store_manifest(registry.context.clock())
         return
     manifest, latest = own_message(stored, Manifest)[0], versions.recent[0]
     if latest.file is None or latest.sha256 != manifest.sha256:

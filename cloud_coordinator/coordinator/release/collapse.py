@@ -34,7 +34,7 @@ def fell_from(score: Score, earlier: Iterable[Score], *, chance: float) -> float
     """
     metric = score.metric
     best_first = sorted((each.value for each in earlier), reverse=not metric.lower_is_better)
-    rank = 0 if metric is Metric.ACCURACY and is_guessing(score.value, chance) else 1
+    rank = 0 if has_learned_nothing(score, chance=chance) else 1
     if len(best_first) <= rank:
         return None
     large = _LARGE_RISE if metric.lower_is_better else LARGE_FALL
@@ -45,4 +45,4 @@ def fell_from(score: Score, earlier: Iterable[Score], *, chance: float) -> float
 
 def has_learned_nothing(score: Score, *, chance: float) -> bool:
     """Return whether a score is that of a random model. With many classes, a few points are already progress."""
-    return score.metric is Metric.ACCURACY and is_guessing(score.value, chance) and score.value < 2 * chance
+    return score.metric is Metric.ACCURACY and is_guessing(score.value, chance) and score.value <= 2 * chance

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+import re
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
+
+_UNNAMED: Final = re.compile(r"\d{4,}\.\w+")
 
 
 def is_untrained(file: bytes, card: ModelCard) -> bool:
@@ -22,13 +26,20 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
         slot.name: weights[part].reshape(slot.shape)
         for slot, part in zip(card.tensors, card.table.splits(), strict=True)
     }
-    biases = [values for name, values in tensors.items() if name.endswith(("bias", "beta"))]
+    if card.classes:
+        widths.add(card.classes)
+    # A Flower client's arrays have numbers instead of names.
+    biases = [
+        values
+        for name, values in tensors.items()
+        if name.endswith(("bias", "beta")) or (_UNNAMED.fullmatch(name) and values.ndim == 1)
+    ]
     # Keras starts a bias at zero, and one step of training changes it.
     zero = [values for values in biases if not values.any()]
     if zero and (len(zero) == len(biases) or any(values.size in widths for values in zero)):
         return True
-    kernels = (values for name, values in tensors.items() if name.endswith("weight") and values.ndim > 1)
-    return any(len(values) in widths and _has_pytorch_range(values) for values in kernels)
+    kernels = (values for name, values in tensors.items() if name.endswith("weight") or _UNNAMED.fullmatch(name))
+    return any(values.ndim > 1 and len(values) in widths and _has_pytorch_range(values) for values in kernels)
 
 
 def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:

@@ -182,7 +182,12 @@ class DivergenceGuard:
             judgment = self._judge_ruin(state, ruin, verdict.divergence, config=config)
             if judgment is not None:
                 return judgment
-            verdict = DivergenceVerdict(standing, verdict.divergence or ruin)
+            if state.stops and not verdict.divergence:
+                # Otherwise, a change that costs a few points on purpose would pause the rounds after every resume.
+                _log.warning("round %d: %s. Rounds were resumed, so this is the new baseline.", number, ruin)
+                state = replace(state, course=Course())
+            else:
+                verdict = DivergenceVerdict(standing, verdict.divergence or ruin)
         if verdict.divergence and not config.stop_at_divergence and math.isfinite(quality.loss or 0.0):
             _log.warning(
                 "round %d: %s. Rounds continue, because stop_at_divergence is off.", number, verdict.divergence

@@ -62,6 +62,8 @@ def test_an_ordinary_upgrade_switches_once(checks: Checks) -> None:
     ("old", "new", "says"),
     [
         pytest.param([GOOD], [NO_TRAINING], "training: KeyError", id="cannot train"),
+        pytest.param([GOOD], [NO_DATA | {"data": ""}], "training: .* finds no model", id="cannot read the model"),
+        pytest.param([{}], [EXITS], "process", id="crashes, and the old release reports nothing"),
         pytest.param([GOOD], [NO_DATA], "data: no file", id="cannot read the data"),
         pytest.param([OFFLINE], [OFFLINE | {"training": "KeyError"}], "training", id="cannot train in an outage"),
         pytest.param([NO_DATA], [{"runtime": "GLIBC"}], "runtime: GLIBC", id="no runtime and no data"),

@@ -12,6 +12,7 @@ from fleetfed_testing.newer_data import signed_with_limit, with_limit
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
 from fleetfed.shared.clock import DAY
+from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command, Outcome
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
 
@@ -44,6 +45,18 @@ async def test_unknown_card_aborts_the_round_and_rejects_commands_until_a_model_
     assert not (await training.ask(Command.ROUND_START)).error
     await train(training, 1)
     assert await outcomes(training) == ["committed", "aborted", "committed"]
+
+
+async def test_status_works_if_the_scored_version_has_an_unknown_card(training: World) -> None:
+    blobs = training.coordinator.context.blobs
+    for version in training.coordinator.versions.recent:
+        (card,) = blobs.put(with_limit(blobs.get(version.card)))
+        training.store.update_version(replace(version, card=card, metrics={"holdout_accuracy": 0.9}))
+    await training.restart()
+    registry = training.coordinator.registry
+    registry.releases = replace(registry.releases, records=())
+    training.coordinator.machine.state = State.FINISHED
+    assert not (await training.ask(Command.ROUND_STATUS)).error
 
 
 async def test_unknown_plan_aborts_only_its_round(training: World) -> None:

@@ -92,3 +92,8 @@ def test_an_error_has_collapsed_if_it_is_half_above_the_second_lowest(error: flo
 @pytest.mark.parametrize(("noise", "counts"), [(0.03, True), (0.1, False)])
 def test_a_score_counts_only_if_dp_noise_cannot_explain_a_large_fall(noise: float, counts: bool) -> None:
     assert (held_out_score({"holdout_recall": 0.5, NOISE: noise}, Metric.RECALL) is not None) == counts
+
+
+def test_one_false_high_score_does_not_block_a_low_accuracy_on_many_classes() -> None:
+    earlier = [Score(Metric.ACCURACY, each) for each in (1.0, 0.14)]
+    assert fell_from(Score(Metric.ACCURACY, 0.15), earlier, chance=0.01) is None

@@ -60,6 +60,13 @@ def test_a_pytorch_layer_is_untrained_while_it_fills_its_initial_range(step: flo
     assert is_untrained(file, card) == untrained
 
 
+@pytest.mark.parametrize(("bias", "untrained"), [(0.0, True), (0.01, False)])
+def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_zero(bias: float, untrained: bool) -> None:
+    kernel = np.random.default_rng(1).normal(size=(64, 10)).astype(np.float32)
+    tensors = {"0000.float32": kernel, "0001.float32": np.full(10, bias, np.float32)}
+    assert is_untrained(*build_from_tensors(tensors, name="client", classes=10)) == untrained
+
+
 async def test_the_first_release_is_a_trained_version(world: World, north: ScriptedGateway) -> None:
     await rounds(world, north, 1)
     assert named(world) == [], "only the random version has a score"

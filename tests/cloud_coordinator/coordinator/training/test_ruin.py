@@ -123,6 +123,14 @@ async def test_changed_settings_are_blamed_instead_of_a_device(world: World) -> 
     assert not list(world.coordinator.invalid_sums.warnings())
 
 
+async def test_a_small_fall_after_changed_settings_is_the_baseline_once_rounds_are_resumed(world: World) -> None:
+    sites = await trained(world, 4, rounds=3)
+    await world.ask(Command.ROUND_START, training={"learning_rate": 0.5})
+    assert not await play(world, sites, culprit="d0-0", accuracy=0.84)
+    await world.ask(Command.ROUND_RESUME)
+    assert [await play(world, sites, culprit="d0-0", accuracy=0.84) for _ in range(2)] == [True, True]
+
+
 def test_only_secure_rounds_without_dp_allow_a_search() -> None:
     secure = secure_settings(weight_cap=1)
     assert secure.allows_search
