@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 from fleetfed.shared import schema
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus, RunSummary
+from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus, RunStarted, RunSummary
 from fleetfed.shared.control.tables import Reply, Table, to_table
 from fleetfed.shared.schema import Length, SchemaError
 from fleetfed.shared.wire.fields import Millis, Name
@@ -61,7 +61,7 @@ class JsonAnswer(Reply):
 
     ok: bool
     id: str = ""
-    result: RoundStatus | RunSummary | None = None
+    result: RoundStatus | RunStarted | RunSummary | None = None
     error: str = ""
     detail: str = ""
     repeated: bool = False

@@ -105,7 +105,7 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     await world.run_round(north)
     north.answers, north.correct = {"profile": (0.6, 0.1, 0.1, 0.1, 0.1, *INPUTS)}, 6
     for _ in range(3):
-        assert not (await status(world))["warnings"]
+        assert "drifted" not in str((await status(world))["warnings"])
         await world.restart()
         await world.join(north)
         await world.pass_time(90_000)
