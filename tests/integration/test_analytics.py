@@ -50,6 +50,8 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         data = {name: {"path": str(source.path)} for name in fleet.devices}
         fleet.settings = replace(fleet.settings, device={"run": {"seed": 1}}, data=data)
         await fleet.start()
+        await fleet.until(lambda _: True)
+        await command(fleet, capsys, "release", "promote", "1")
         await fleet.begin(1, training={"epochs": 3})
         file = fleet.directory.role("d-01") / "state" / "models" / f"{await fleet.held_by_all(2)}.tflite"
         _, held = dataset.split(dataset.load(source, fleet.card), holdout=source.holdout, seed=source.seed)
