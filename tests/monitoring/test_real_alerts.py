@@ -157,6 +157,9 @@ async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_pa
         digits(fleet)
         fleet.settings.tables["release"] = {"seconds": 5.0}
         await fleet.start()
+        await fleet.until(lambda _: True)
+        # These trainers learn nothing, so no version is released automatically. A rollback needs an earlier release.
+        await fleet.ask(Command.RELEASE_PROMOTE, version=1)
         async with monitored(fleet) as prometheus:
             set_behavior(fleet, "stands out", "d-04")
             await fleet.begin(3)
