@@ -254,20 +254,12 @@ def _run_several(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "error")
-    from fleetfed.shared.system.files import DISK, other_owner
+    from fleetfed.shared.system.files import DISK
 
     # The settings can name code, and so can a module next to them.
-    if owner := other_owner(options.config.absolute().parent):
-        raise ConfigError(
-            f"root must not run the settings in {options.config}, which another account controls. Run `sudo fleetfed "
-            f"join`, or this command with `sudo -u '#{owner.st_uid}'`"
-        )
+    _reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
     config = _load_config(options.config, for_data=options.json or options.model is not None)
-    if owner := other_owner(config.state):
-        raise ConfigError(
-            f"root must not load the models in {config.state}, which another account controls. Run `sudo fleetfed "
-            f"join`, or this command with `sudo -u '#{owner.st_uid}'`"
-        )
+    _reject_root(config.state, f"load the models in {config.state}")
     if options.json:
         return _print_trial(config, options.task)
     # Imported late, after the directory of the user's modules was added to the search path.
@@ -283,6 +275,17 @@ def _check(options: argparse.Namespace) -> int:
         for text in lines:
             console.print_lines(*text.split("\n"))
     return 0
+
+
+def _reject_root(directory: Path, action: str) -> None:
+    """Raise `ConfigError` if this process is root, and another account controls the directory."""
+    from fleetfed.shared.system.files import other_owner
+
+    if owner := other_owner(directory):
+        raise ConfigError(
+            f"root must not {action}, which another account controls. Run `sudo fleetfed join`, or this command with "
+            f"`sudo -u '#{owner.st_uid}'`"
+        )
 
 
 def _print_trial(config: DeviceConfig, only: str | None) -> int:

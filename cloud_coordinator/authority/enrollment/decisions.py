@@ -53,7 +53,7 @@ class Decisions:
 
 
 class DecisionFiles:
-    """Reads `Decisions` again only when a file has changed, because a revocation list can have 100,000 entries."""
+    """Reads `Decisions` again only when a file has changed, because a revocation list can have thousands of entries."""
 
     def __init__(self, directory: Path, identity: Identity) -> None:
         self._directory, self._identity = directory, identity
