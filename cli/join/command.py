@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -81,7 +82,7 @@ def _join(options: argparse.Namespace) -> int:
     if options.request:
         return _report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
-        return foreground.run(services)
+        return _try_and_run(installations)
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
@@ -125,15 +126,33 @@ def _start(
     return outcomes, changed
 
 
+def _try_and_run(installations: list[Installation]) -> int:
+    """Run the services in the foreground. A device starts even after a failed trial, to report to the operator."""
+    # As a container's first process, this one would ignore the signal.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        outcomes = [_try_unstarted(each) for each in installations]
+    except KeyboardInterrupt:
+        return 0
+    for outcome in outcomes:
+        if outcome.failure:
+            console.print_lines(f"warning: the device cannot train: {outcome.failure}", file=sys.stderr)
+        elif warning := outcome.problem_of(Check.DATA) or outcome.note:
+            console.print_lines(f"warning: device: {warning}", file=sys.stderr)
+    return foreground.run([each.service for each in installations])
+
+
 def _try_unstarted(installation: Installation) -> Outcome:
-    """Check a service that the user will start."""
+    """Check a service that will run without systemd."""
     service = installation.service
     if service.name != "device":
         return Outcome()
-    outcome = trial.as_this_user(service)
+    outcome = trial.without_systemd(service)
     source = installation.table.get("data", {}).get("path")
     if not outcome.checks and source and not os.path.exists(service.directory / source):
-        return Outcome({Check.DATA: f"{source} does not exist. Correct --data, or the device waits for it"})
+        return Outcome(
+            {Check.DATA: f"{source} does not exist. Correct --data, or the device waits for it"}, outcome.note
+        )
     return outcome
 
 

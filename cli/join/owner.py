@@ -29,7 +29,7 @@ _MAX_MEMORY: Final = 2_000_000_000
 _ERRORS: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
 
 
-def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0) -> Any:
+def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0, limit_memory: bool = True) -> Any:
     """Return the result of ``work``, which must be JSON. Root runs it as the account that controls the directory.
 
     Raises:
@@ -43,6 +43,9 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0)
     reader, writer = os.pipe()
     child = os.fork()
     if not child:
+        if limit_memory:
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY, _MAX_MEMORY))
         _serve(owner, work, writer)
     os.close(writer)
     try:
@@ -87,8 +90,6 @@ def _become(owner: os.stat_result) -> None:
     except KeyError:
         group = owner.st_gid or owner.st_uid
         groups = [group]
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY, _MAX_MEMORY))
     # A process can type into its controlling terminal, which is root's.
     os.setsid()
     with open(os.devnull) as nothing:

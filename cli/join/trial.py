@@ -7,18 +7,22 @@ import os
 import subprocess
 import sys
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
 from fleetfed.cli.join import systemd
 from fleetfed.cli.join.outcome import Check, Outcome
+from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.unit import render_trial
+from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.wire.tasks import DEFAULT
 
 SECONDS: Final = 600
 """Time limit of a trial. Most of it is for reading a large data set on a slow board."""
 _MAX_OUTPUT: Final = 1 << 16
+_INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
 _CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING)
 
 
@@ -39,14 +43,36 @@ def in_sandbox(device: LocalService) -> Outcome:
     return _parse(output, f"{ending}. See `journalctl -t fleetfed-trial`")
 
 
-def as_this_user(device: LocalService) -> Outcome:
-    """Run the trial of a device without systemd, which will run as this user. Root runs none."""
-    if not os.geteuid():
-        return Outcome(note="no trial step was run, because root runs none. Run `fleetfed-device check` as its account")
+def without_systemd(device: LocalService) -> Outcome:
+    """Run the trial as the account that owns the device's directory. Like the device itself, it has no sandbox."""
+    if os.geteuid():
+        return _run(device, dict(os.environ))
+    if other_owner(device.directory) is None:
+        return Outcome(
+            note="no trial step was run, because the device would run as root. Give "
+            f"{device.directory.parent} to another account with `chown -R`, and join again as that account"
+        )
+    # Root's environment may hold secrets.
+    environment = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    environment["HOME"] = str(device.directory)
+    found = as_owner(
+        device.directory, lambda: asdict(_run(device, environment)), seconds=SECONDS + 20, limit_memory=False
+    )
+    return Outcome(**found)
+
+
+def _run(device: LocalService, environment: dict[str, str]) -> Outcome:
     try:
         done = subprocess.run(
-            _command(device), stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS, check=False
+            _command(device),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=environment,
+            timeout=SECONDS,
+            check=False,
         )
+    except PermissionError:
+        return Outcome(note=f"no trial step was run, because the device's account may not run {sys.executable}")
     except subprocess.TimeoutExpired:
         return _parse(b"", f"it took more than {SECONDS} s")
     last_words = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]

@@ -167,7 +167,7 @@ def test_join_without_systemd_tries_the_runtime_unless_it_is_root(
     is_root = not os.geteuid()
     (device,) = hub.run(f"join {hub.invite()} --dir d", code=0 if is_root else 1)["services"]
     assert Path("imported").exists() != is_root
-    assert "root runs none" in device["warning"] if is_root else "GLIBC_2.38" in device["problem"]
+    assert "would run as root" in device["warning"] if is_root else "GLIBC_2.38" in device["problem"]
 
 
 def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
@@ -182,3 +182,12 @@ def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
     write_status("d/device/state/tasks/b")
     write_status("d/device/state/tasks/left", not_ready_reason="stopped")
     assert hub.run("join --check --dir d")["services"][0]["warning"] == "a.npz is missing"
+
+
+def test_join_with_run_reports_the_trial_and_starts_the_device_anyway(hub: JoinedHub) -> None:
+    script = (
+        "import os, sys; os.execv = lambda *_: sys.exit(77); from fleetfed.cli.__main__ import main; sys.exit(main())"
+    )
+    command = [sys.executable, "-P", "-c", script, "join", hub.invite(), "--dir", "d", "--data", "exmples.npz", "--run"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, "exmples.npz" in done.stderr) == (77, True)

@@ -1,6 +1,7 @@
 """Root works in another account's directory only with that account's permissions."""
 
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,3 +53,16 @@ def test_a_symlink_does_not_lead_root_into_its_own_directory(hub: JoinedHub, the
         (theirs / link).symlink_to(target)
         assert "Permission denied" in hub.fails(f"join coordinator.invitation --dir {theirs}", 3)
         assert not list(Path(target).iterdir())
+
+
+def test_root_runs_the_trial_as_the_directorys_owner_without_its_environment(
+    hub: JoinedHub, theirs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This stands in for Python, which may be installed where only root can read it.
+    program = theirs / "python"
+    program.write_text("""#!/bin/sh\necho '{"default": {"runtime": "'$(id -u)$SECRET'"}}'\n""")
+    program.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(program))
+    monkeypatch.setenv("SECRET", "leaked")
+    (device,) = hub.run(f"join {hub.invite()} --dir {theirs}", code=1)["services"]
+    assert device["problem"] == str(NOBODY)
