@@ -43,5 +43,6 @@ def _load_module(config: DeviceConfig) -> Any:
         return load_torch_module(config.torch_module, threads=config.run.threads)
     except ConfigError as error:
         raise DataError(DataProblem.NO_RUNTIME, str(error)) from error
-    except (ImportError, OSError) as error:
+    # A wheel for another glibc or NumPy raises errors of many types.
+    except Exception as error:
         raise DataError(DataProblem.NO_RUNTIME, f"PyTorch does not load: {error}. Install it again") from error

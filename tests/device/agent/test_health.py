@@ -11,7 +11,10 @@ from fleetfed_testing.device_site import Site
 
 from fleetfed.device import config, worker
 from fleetfed.device.serving import updater
+from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import TrainerProcess
+from fleetfed.device.trial import run_trial
+from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.wire.messages import DeclineReason, Training
 from tests.device.command import run
 
@@ -88,3 +91,37 @@ def test_release_that_could_not_be_stored_is_repeated_without_a_new_version(
         site.thread()
         site.wait_status(lambda s: s["release"]["held_back"] == "model_not_stored")
     site.wait_status(lambda s: s["release"]["version"] == 1)
+
+
+@pytest.mark.slow
+def test_device_with_a_pytorch_module_is_unhealthy_while_torch_does_not_import(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = site.directory / "broken"
+    broken.mkdir()
+    (broken / "torch.py").write_text("raise OSError('libtorch_cpu.so: cannot open shared object file')")
+    (broken / "safetensors.py").touch()
+    monkeypatch.setenv("PYTHONPATH", str(broken), prepend=os.pathsep)
+    process = site.process('torch_module = "net:make"\n[data]\npath = "data.npz"')
+    site.wait_status(lambda s: "PyTorch does not load" in s["not_ready_reason"])
+    assert "libtorch_cpu.so" in site.status["not_ready_reason"]
+    site.gateway.wait(lambda: any(each.problem == "no_runtime" for each in site.gateway.presence.values()))
+    assert (health(site), process.poll()) == (1, None)
+
+
+@pytest.mark.parametrize("error", [None, "ValueError('numpy.dtype size changed')"], ids=["missing", "broken"])
+def test_trial_fails_its_runtime_check_if_torch_does_not_import(
+    site: Site, monkeypatch: pytest.MonkeyPatch, error: str | None
+) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    if error:
+        del sys.modules["torch"]
+        monkeypatch.delitem(sys.modules, "fleetfed.shared.model.torch_graph", raising=False)
+        (site.directory / "torch.py").write_text(f"raise {error}")
+        (site.directory / "safetensors.py").touch()
+        monkeypatch.syspath_prepend(site.directory)
+    settings = config.load(site.settings('torch_module = "net:make"\n[data]\npath = "data.npz"'))
+    with pytest.raises(DataError) as caught:
+        make_trainer(settings)
+    assert caught.value.problem is DataProblem.NO_RUNTIME
+    assert run_trial(settings) == {"runtime": str(caught.value)}
