@@ -178,6 +178,8 @@ def run(
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
     from fleetfed.cloud_coordinator.coordinator.standby import stand_by
+    from fleetfed.shared.errors import UnreadableStateError
+    from fleetfed.shared.node.waiting import WaitingService
     from fleetfed.shared.system import plugins
     from fleetfed.shared.system.logs import configure_logging
     from fleetfed.shared.trust.certificates import Role
@@ -188,7 +190,15 @@ def run(
     config = CoordinatorConfig.load(config_path)
     configure_logging("coordinator", log_level or config.log_level, log_format=log_format or config.log_format)
     identity = cache(lambda: Identity.load(config.identity, role=Role.COORDINATOR))
-    serve = partial(run_coordinator, config, lambda: Runtime(config, identity=identity()).once(wait if once else None))
+
+    def make() -> Runtime:
+        return Runtime(config, identity=identity()).once(wait if once else None)
+
+    def make_waiting(error: UnreadableStateError) -> WaitingService:
+        # It holds neither the database nor a connection, so that a newer standby can take over.
+        return WaitingService(error, identity(), config.state, config.monitoring)
+
+    serve = partial(run_coordinator, config, make, None if once else make_waiting)
     if standby:
         stand_by(config, serve)
     else:

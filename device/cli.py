@@ -403,6 +403,9 @@ def _healthy(path: Path) -> int:
 def _status_lines(status: dict[str, Any]) -> list[str]:
     from fleetfed.device.reporting.status import privacy_line
 
+    if "wire" not in status:
+        # The device has never been able to open its state directory.
+        return [f"problem    {status['not_ready_reason']}"]
     wire = status["wire"]
     model = f"version {status['model_version']}, {status['model_sha256'][:12]}" if status["model_version"] else "none"
     lines = [

@@ -22,7 +22,7 @@ from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, 
 from fleetfed.device.training.trainer import Signals
 from fleetfed.device.training.work import CheckData
 from fleetfed.shared.clock import SHARING
-from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.errors import FleetFedError, UnreadableStateError
 from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import DISK, lock_directory
 from fleetfed.shared.system.logs import MEMBER, in_task, make_thread
@@ -95,6 +95,8 @@ class DeviceProcess:
     def run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
         """Run one device: its first task in this thread, and each other one in its own. An error stops all of them.
 
+        A device that cannot read its ledger, its version floor or its trust metadata waits, unless it runs once.
+
         Raises:
             FleetFedError, OSError: as `DeviceRuntime.run`.
         """
@@ -103,14 +105,35 @@ class DeviceProcess:
             # A wrong factory is a wrong setting, and ends the process. The running device reports a crash or a hang.
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
-        with single_error(config.state), lock_directory(config.state), ExitStack() as stack:
+        with single_error(config.state), lock_directory(config.state):
             caches.delete_unused(config)
-            runtimes: dict[str, DeviceRuntime] = {}
+            while True:
+                try:
+                    self._open_and_run(config, identity, trainers)
+                except UnreadableStateError as error:
+                    if self._once:
+                        raise
+                    # Imported late, so that a working device does not hold an event loop in memory.
+                    from fleetfed.device.agent.waiting import wait_until_changed
+
+                    wait_until_changed(error, config, identity, self._stopping)
+                    if not self._stopping.is_set():
+                        continue
+                return
+
+    def _open_and_run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
+        tasks = config.joined()
+        with ExitStack() as stack:
             ledger, shared = Ledger(config.state / "ledger", disk=DISK), SharedByTasks(config, identity.certificate.id)
+            stores: dict[str, DeviceStore] = {}
             for name, task in tasks.items():
-                store = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
+                stores[name] = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
+            runtimes: dict[str, DeviceRuntime] = {}
+            for name, task in tasks.items():
                 own, software = replace(identity, task=name), software_version("device")
-                runtimes[name] = DeviceRuntime(task, own, store, trainers[name], software=software, shared=shared)
+                runtimes[name] = DeviceRuntime(
+                    task, own, stores[name], trainers[name], software=software, shared=shared
+                )
             self._run_tasks(runtimes)
 
     def _run_tasks(self, runtimes: Mapping[str, DeviceRuntime]) -> None:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from fleetfed.gateway.config import GatewayConfig, load
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError
+from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError, UnreadableStateError
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import console, health
 from fleetfed.shared.system.logs import FORMATS, LEVELS, configure_logging
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 OK: Final = 0
 FAILED: Final = 1
@@ -48,7 +50,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         log_format = arguments.log_format or config.log_format
         configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
         wait = arguments.wait if arguments.once else None
-        run_program(config.state, lambda: make_gateway(config).once(wait), replaceable=REPLACEABLE)
+        run_program(
+            config.state,
+            lambda: make_gateway(config).once(wait),
+            replaceable=REPLACEABLE,
+            make_waiting=None if arguments.once else partial(_make_waiting, config),
+        )
     except NotReadyError as error:
         console.print_error(_PROGRAM, error)
         return FAILED
@@ -109,3 +116,17 @@ def make_gateway(config: GatewayConfig) -> Service:
     from fleetfed.gateway.runtime import Gateway
 
     return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY))
+
+
+def _make_waiting(config: GatewayConfig, error: UnreadableStateError) -> Service:
+    from fleetfed.shared.node.task_follower import stored_tasks
+    from fleetfed.shared.node.waiting import Uplink, WaitingService
+
+    identity = Identity.load(config.identity, role=Role.GATEWAY)
+    own, broker = identity.certificate, config.upstream.broker or config.broker
+    uplink = Uplink(
+        broker.connection(client_id=own.id, identity=config.identity),
+        SiteTopics(own.fleet, config.upstream.site).up(MemberKind.GATEWAY, own.id, Verb.STATE),
+        ("", *stored_tasks(config.state)),
+    )
+    return WaitingService(error, identity, config.state, config.monitoring, uplink)

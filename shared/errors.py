@@ -11,7 +11,8 @@
     ├── RemoteProtocolError      bytes from a peer break a rule; carries a `RejectReason`
     │   └── TooOldError              they have a field that this version must understand, and does not
     └── StorageError             durable state is missing or corrupt
-        └── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
+        ├── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
+        └── UnreadableStateError     state that must not be discarded cannot be read; a service waits until it can
 
 A bad message never stops a process. A receiver catches `RemoteProtocolError`, counts its `reason` and continues. Every
 other error stops the current work.
@@ -21,12 +22,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
 
 from fleetfed.shared.version import VERSION
-
-NEWER_REMEDY: Final = "Install the FleetFed version that wrote the file. Deleting it would lift the limits in it"
-"""The remedy for a file that this version does not understand, and must not discard."""
 
 
 class RejectReason(StrEnum):
@@ -248,6 +245,28 @@ class NotReadyError(FleetFedError):
 
 class StorageError(FleetFedError):
     """Durable state is missing or corrupt."""
+
+
+class UnreadableStateError(StorageError):
+    """State that limits what the fleet may do cannot be read. Discarding it would lift those limits.
+
+    Attributes:
+        paths: the files whose change may end the problem; none for a record in a database.
+        unknown: as in `TooOldError`; empty if a newer version is not the cause.
+    """
+
+    def __init__(self, message: str, *paths: Path, unknown: str = "") -> None:
+        self.paths, self.unknown = paths, unknown
+        super().__init__(message)
+
+    @classmethod
+    def caused_by(cls, cause: Exception, what: str, *paths: Path, if_corrupt: str = "") -> UnreadableStateError:
+        """Return the error for ``what``, with the remedy that fits its cause."""
+        if isinstance(cause, TooOldError):
+            return cls(f"cannot read {what}: {cause.detail}", *paths, unknown=cause.unknown)
+        if isinstance(cause, OSError):
+            return cls(f"cannot read {what}: {cause.strerror}. Correct its owner and permissions", *paths)
+        return cls(f"{what} is corrupt ({cause}). {if_corrupt}", *paths)
 
 
 class CorruptStateError(StorageError):

@@ -36,7 +36,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared.audit.log import watch_log
 from fleetfed.shared.clock import steady_ms, unix_ms
-from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.errors import CorruptStateError, StorageError, UnreadableStateError
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
@@ -373,6 +373,8 @@ class Runtime(Service):
         """Return why the coordinator cannot work now; empty if it can."""
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
+        if problem := self.coordinator.shared.revocation_problem:
+            return problem
         if self.coordinator.shared.trust.store.status(self._clock())["stale"]:
             return "the trust metadata has expired, so all rounds are rejected"
         return ""
@@ -437,8 +439,12 @@ class Runtime(Service):
             self._session.retain(packet.topic, packet.payload, done=packet.done)
 
 
-def run_coordinator(config: CoordinatorConfig, make: Callable[[], Runtime]) -> None:
-    """Run a coordinator in its state directory until it stops.
+def run_coordinator(
+    config: CoordinatorConfig,
+    make: Callable[[], Runtime],
+    make_waiting: Callable[[UnreadableStateError], Service] | None = None,
+) -> None:
+    """Run a coordinator in its state directory until it stops. ``make_waiting`` is that of `run_program`.
 
     Raises:
         ConfigError, StorageError: As `run_program`.
@@ -446,7 +452,7 @@ def run_coordinator(config: CoordinatorConfig, make: Callable[[], Runtime]) -> N
     # A full garbage collection stops the event loop. It need not visit the imported modules.
     gc.freeze()
     with naming_remedy(config):
-        run_program(config.state, make, replaceable=None)
+        run_program(config.state, make, replaceable=None, make_waiting=make_waiting)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -17,10 +18,12 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.shared.audit.log import AuditEntry
-from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
+from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
+
+_log = logging.getLogger(__name__)
 
 REVOCATIONS: Final = "revocations"
 """Name of the stored document with the signed list."""
@@ -81,14 +84,30 @@ class SharedState:
         )
         self.quarantine = FleetQuarantine(store)
         if (revocations := store.document(REVOCATIONS)) is not None:
-            # This reports a corrupt message, or one of another version, with its own remedy.
-            own_message(revocations, Revocations)
-            try:
-                self.verifier.restore(revocations, now=clock())
-            except RemoteProtocolError as error:
-                raise CorruptStateError(
-                    f"the stored revocation list is not the authority's ({error}). Restore the database from a backup"
-                ) from error
+            self._restore_revocations(revocations)
+
+    def _restore_revocations(self, message: bytes) -> None:
+        try:
+            self.verifier.restore(message, now=self._clock())
+        except TooOldError:
+            self.verifier.restore_or_wait(message, now=self._clock())
+            _log.error("%s", self.revocation_problem)
+        except RemoteProtocolError as error:
+            # This reports a corrupt message, or one of another format, with its own remedy.
+            own_message(message, Revocations)
+            raise CorruptStateError(
+                f"the stored revocation list is not the authority's ({error}). Restore the database from a backup"
+            ) from error
+
+    @property
+    def revocation_problem(self) -> str:
+        """Why the stored revocation list is not active, and the remedy; empty if it is."""
+        if not self.verifier.list_problem:
+            return ""
+        return (
+            f"no round opens, because the revocation list cannot be read: {TooOldError(self.verifier.too_old).detail}, "
+            "or publish a newer list without that field by `fleetfed revoke`"
+        )
 
     def start(self) -> None:
         """Check the audit log, and renew the trust metadata if that is due. A second call does no harm."""

@@ -12,7 +12,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Final
 
-from fleetfed.shared.errors import NEWER_REMEDY, LocalProtocolError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import LocalProtocolError, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import Disk, add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.wire import codec, limits
@@ -95,7 +95,7 @@ class Ledger:
         lock: held by a task's thread from its check of the budget until its debit.
 
     Raises:
-        StorageError: the file is corrupt.
+        UnreadableStateError: the file is corrupt, closed to this account, or from a newer version.
     """
 
     def __init__(self, path: Path, *, disk: Disk) -> None:
@@ -105,10 +105,11 @@ class Ledger:
         self.lock = threading.RLock()
 
     def require(self, spent: int) -> None:
-        """Raise `StorageError` if the ledger holds fewer participations than ``spent``, over all accounts."""
+        """Raise `UnreadableStateError` if the ledger holds fewer participations than ``spent``, over all accounts."""
         if self.spent < spent:
-            raise StorageError(
-                f"{self._path}: the privacy ledger records only {self.spent} of {spent} participations. {_LEDGER_LOST}"
+            raise UnreadableStateError(
+                f"{self._path}: the privacy ledger records only {self.spent} of {spent} participations. {_LEDGER_LOST}",
+                self._path,
             )
 
     @property
@@ -170,14 +171,14 @@ class Ledger:
     def _read(self) -> dict[str, PrivacySpending]:
         try:
             raw = strip_checksum(self._path.read_bytes())
+            if raw is None:
+                raise UnreadableStateError(f"{self._path}: the privacy ledger is corrupt. {_LEDGER_LOST}", self._path)
+            return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
         except FileNotFoundError:
             return {}
-        if raw is None:
-            raise StorageError(f"{self._path}: the privacy ledger is corrupt. {_LEDGER_LOST}")
-        try:
-            return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
-        except RemoteProtocolError as error:
-            raise StorageError(f"cannot read the privacy ledger {self._path}: {error}. {NEWER_REMEDY}") from error
+        except (PermissionError, RemoteProtocolError) as error:
+            what = f"the privacy ledger {self._path}"
+            raise UnreadableStateError.caused_by(error, what, self._path, if_corrupt=_LEDGER_LOST) from error
 
 
 def _account(fleet: str, task: str) -> str:

@@ -38,13 +38,13 @@ from fleetfed.device.storage.ledger import Ledger, PrivacySpending
 from fleetfed.device.storage.outbox import RESTART_REMEDY, Outbox
 from fleetfed.device.storage.records import Answer, AnswerOutcome, DurableState, HeldModel
 from fleetfed.shared.errors import (
-    NEWER_REMEDY,
     ConfigError,
     CorruptStateError,
     LocalProtocolError,
     RejectReason,
     RemoteProtocolError,
     StorageError,
+    UnreadableStateError,
 )
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.step import VersionPath, step_bound
@@ -133,7 +133,7 @@ class DeviceStore:
 
     Raises:
         ConfigError: another process uses the directory.
-        StorageError: the ledger is corrupt, or this version does not understand the ledger or the record.
+        UnreadableStateError: the ledger or the record cannot be read.
     """
 
     def __init__(
@@ -165,6 +165,7 @@ class DeviceStore:
             self.ledger = ledger or Ledger(directory / "ledger", disk=self._disk)
             self.ledger.require(self._record.spent)
             if record is None:
+                # If it was deleted, the device no longer knows which plans it has answered.
                 self.ledger.forget_plans(task)
             self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=partial(self.ledger.forget_plans, task))
             self.discard_unusable_models()
@@ -522,20 +523,15 @@ class DeviceStore:
         return [*outcomes.values(), *(a for a in self._outbox.answers() if a.plan not in outcomes)]
 
     def _read_record(self) -> _Record | None:
-        """Return the record; None if it is corrupt."""
-        path = self.directory / "record"
+        """Return the record; None if there is none."""
         try:
             raw = self._record_file.read()
-        except CorruptStateError:
-            # The privacy ledger is a separate file, so nothing that was spent is forgotten.
-            _log.warning("%s is corrupt. The device starts without it and downloads the model again", path)
-            return None
-        if raw is None:
-            return _Record()
-        try:
-            return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
-        except RemoteProtocolError as error:
-            raise StorageError(f"cannot read the version floor in {path}: {error}. {NEWER_REMEDY}") from error
+            return None if raw is None else codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
+        except (CorruptStateError, PermissionError, RemoteProtocolError) as error:
+            path, copy = self._record_file.paths
+            what = f"the version floor in {path}"
+            remedy = f"Delete it and {copy.name} to start like a new device, which accepts older models again"
+            raise UnreadableStateError.caused_by(error, what, path, copy, if_corrupt=remedy) from error
 
     def _write_record(self, record: _Record) -> None:
         self._record_file.write(codec.encode(record))

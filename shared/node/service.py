@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, Self, cast
 
 from fleetfed.shared.clock import steady_ms, unix_ms
-from fleetfed.shared.errors import CorruptStateError
+from fleetfed.shared.errors import CorruptStateError, UnreadableStateError
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.monitoring.server import MonitoringServer
@@ -55,33 +55,47 @@ class Runnable(Protocol):
         """Ask `run` to return."""
 
 
-def run_program(state: Path, make: Callable[[], Runnable], *, replaceable: Collection[str] | None = ()) -> None:
+def run_program(
+    state: Path,
+    make: Callable[[], Runnable],
+    *,
+    replaceable: Collection[str] | None = (),
+    make_waiting: Callable[[UnreadableStateError], Runnable] | None = None,
+) -> None:
     """Run a service until SIGTERM or SIGINT.
 
     Args:
         state: its directory, which no second process may use meanwhile.
         make: creates the service, on its event loop.
         replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the service starts again.
+        make_waiting: creates what runs instead of a service that cannot read its state; None to raise that error.
 
     Raises:
         ConfigError: a setting is wrong, or another process uses the directory.
         StorageError: the directory is corrupt or cannot be written.
     """
 
+    async def serve(program: Runnable) -> bool | None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, program.stop)
+        with single_error(state):
+            return await program.run()
+
     async def run() -> None:
         again: bool | None = True
         while again:
-            program = make()
-            for number in (signal.SIGTERM, signal.SIGINT):
-                asyncio.get_running_loop().add_signal_handler(number, program.stop)
-            again = await program.run()
+            try:
+                again = await serve(make())
+            except UnreadableStateError as error:
+                if make_waiting is None:
+                    raise
+                again = await serve(make_waiting(error))
 
     with single_error(state), lock_directory(state):
         for directory in (state, *state.glob("tasks/*/")):
             check_format(directory, replaceable=replaceable)
         try:
-            with single_error(state):
-                asyncio.run(run())
+            asyncio.run(run())
         except CorruptStateError as error:
             if error.path is None or not any(map(error.path.match, replaceable or ())):
                 raise

@@ -28,7 +28,7 @@ class MirroredFile:
     """The files ``path`` and ``path.copy``, for one process at a time. Call `read` before `write`."""
 
     def __init__(self, path: Path, *, disk: Disk = DISK) -> None:
-        self._paths = path, path.with_name(f"{path.name}.copy")
+        self.paths = path, path.with_name(f"{path.name}.copy")
         self._disk = disk
         self._sequence = 0
         self._in_place = False
@@ -39,11 +39,11 @@ class MirroredFile:
         Raises:
             CorruptStateError: no copy is intact.
         """
-        found = {path: _parse(path.read_bytes()) for path in self._paths if path.exists()}
+        found = {path: _parse(path.read_bytes()) for path in self.paths if path.exists()}
         if not found:
             return None
         if not any(found.values()):
-            raise CorruptStateError("no copy is intact", self._paths[0])
+            raise CorruptStateError("no copy is intact", self.paths[0])
         self._sequence, content = max(filter(None, found.values()))
         corrupt = [path for path, copy in found.items() if copy is None]
         if corrupt and repair:
@@ -55,7 +55,7 @@ class MirroredFile:
         """Make ``content`` durable. After a power cut, `read` returns it or the content before it."""
         self._sequence += 1
         data = add_checksum(_PREFIX.pack(self._sequence, len(content)) + content)
-        first, second = self._paths[self._sequence % 2], self._paths[1 - self._sequence % 2]
+        first, second = self.paths[self._sequence % 2], self.paths[1 - self._sequence % 2]
         # After a start or an error, it is unknown which copy is durable. So neither may be torn.
         in_place, self._in_place = self._in_place, False
         if in_place:

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import NEWER_REMEDY, ConfigError, RemoteProtocolError, StorageError, TooOldError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import REPAIR
 from fleetfed.shared.trust.verifier import Trust, Verifier
+from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import KeyId, digest
 from fleetfed.shared.wire.fields import Bytes32
@@ -68,7 +69,7 @@ class TrustStore:
 
     Raises:
         ConfigError: the identity's root is corrupt.
-        StorageError: this version does not understand the state file.
+        UnreadableStateError: the state file is corrupt, closed to this account, or from a newer version.
     """
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
@@ -110,10 +111,11 @@ class TrustStore:
             news = trust.update(data, now=now + self._verifier.expiry_lead())
         except RemoteProtocolError:
             if trust.root != root:
-                self._save()
+                # The new root may have replaced the keys of the last bundle, which would then look corrupt.
+                self._save(trust.bundle if _is_valid(trust.bundle, trust.root) else b"")
             raise
         if news:
-            self._save()
+            self._save(trust.bundle)
         return news
 
     @property
@@ -134,8 +136,8 @@ class TrustStore:
             "warnings": warnings(trust, now),
         }
 
-    def _save(self) -> None:
-        kept = _SavedTrust(pinned=self._pinned, root=self._set.root, bundle=self._set.bundle)
+    def _save(self, bundle: bytes) -> None:
+        kept = _SavedTrust(pinned=self._pinned, root=self._set.root, bundle=bundle)
         write_atomic(self._path, codec.encode(kept))
         self._install()
 
@@ -179,20 +181,16 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
     kept = _read(path)
     if kept is not None and _same_fleet(kept, identity, pinned):
         try:
-            # Even if the bundle is corrupt, keys that this root has replaced must not count again.
             trust = fallback = TrustSet(kept.root)
-            if kept.bundle:
+            if kept.bundle and not _has_other_format(kept.bundle):
                 trust.load(kept.bundle)
         except RemoteProtocolError as error:
-            _log.warning(
-                "ignoring %s because it is corrupt; the coordinator will resend the trust metadata: %s", path, error
-            )
-        else:
-            # An identity that was issued again may bring a newer root. The rest of its bundle is not current.
-            with contextlib.suppress(RemoteProtocolError):
-                trust.update(identity.bundle, now=0)
-            if trust.trust is not None:
-                return trust
+            raise _unreadable(path, error) from error
+        # An identity that was issued again may bring a newer root. The rest of its bundle is not current.
+        with contextlib.suppress(RemoteProtocolError):
+            trust.update(identity.bundle, now=0)
+        if trust.trust is not None:
+            return trust
     if identity.bundle:
         try:
             fallback.load(identity.bundle)
@@ -231,6 +229,24 @@ def _same_fleet(kept: _SavedTrust, identity: Identity, pinned: bytes) -> bool:
     return kept.pinned == pinned or identity.root in _roots(kept.bundle) or kept.root in _roots(identity.bundle)
 
 
+def _is_valid(bundle: bytes, root: bytes) -> bool:
+    from fleetfed.shared.trust.metadata import TrustSet
+
+    try:
+        TrustSet(root).load(bundle)
+    except RemoteProtocolError:
+        return False
+    return True
+
+
+def _has_other_format(bundle: bytes) -> bool:
+    try:
+        codec.check_format(bundle, what="the trust metadata", expected=FORMAT, limit=MAX_BUNDLE)
+    except RemoteProtocolError as error:
+        return error.reason is RejectReason.UNKNOWN_VERSION
+    return False
+
+
 def _roots(bundle: bytes) -> tuple[bytes, ...]:
     from fleetfed.shared.trust.metadata import decode_stored
 
@@ -245,10 +261,13 @@ def _read(path: Path) -> _SavedTrust | None:
         return codec.decode(_SavedTrust, path.read_bytes(), limit=MAX_BUNDLE + MAX_ROOT + 1024)
     except FileNotFoundError:
         return None
-    except TooOldError as error:
-        raise StorageError(f"cannot read the trust metadata in {path}: {error}. {NEWER_REMEDY}") from error
-    except RemoteProtocolError as error:
-        _log.warning(
-            "ignoring %s because it is corrupt; the coordinator will resend the trust metadata: %s", path, error
-        )
-        return None
+    except (PermissionError, RemoteProtocolError) as error:
+        raise _unreadable(path, error) from error
+
+
+def _unreadable(path: Path, cause: Exception) -> UnreadableStateError:
+    remedy = (
+        "Delete it to start from the identity's metadata. Replaced keys and older policies then count again, until "
+        "the fleet's current metadata arrives"
+    )
+    return UnreadableStateError.caused_by(cause, f"the trust metadata in {path}", path, if_corrupt=remedy)

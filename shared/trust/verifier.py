@@ -181,6 +181,11 @@ class Verifier:
         return self._revocations.version if self.has_list else 0
 
     @property
+    def stored_list_version(self) -> int:
+        """Like `list_version`, but a stored list counts even if it cannot be read."""
+        return self._unread.version if self._unread else self.list_version
+
+    @property
     def lacks_list(self) -> bool:
         """Whether the timestamp names a newer revocation list, or the stored one awaits its replacement."""
         if self._unread is not None:
@@ -226,6 +231,7 @@ class Verifier:
             self.install(leader._trust)
         if leader.has_list:
             self.revoke(leader.revocations)
+        self._unread = leader._unread
 
     def revoke(self, revocations: Revocations) -> bool:
         """Apply a verified list, and return whether it is new.

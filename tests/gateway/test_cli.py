@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.newer_data import with_limit
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import PATIENCE, eventually
 
@@ -20,11 +21,12 @@ from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
-from fleetfed.shared.wire.envelope import open_body
+from fleetfed.shared.wire.envelope import digest, open_body
 from fleetfed.shared.wire.messages import MemberState, Presence, Proposal, Reveal
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
@@ -152,3 +154,21 @@ async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
     state = everybody.heard[UP.up(MemberKind.GATEWAY, "g-north", Verb.STATE)][-1]
     # Its round is still open, so the coordinator must wait for its return.
     assert codec.decode(Presence, state, limit=65536).state is MemberState.LOST
+
+
+@pytest.mark.needs("mosquitto")
+async def test_gateway_is_too_old_while_its_trust_file_has_an_unknown_field(world: tuple[Everybody, Path]) -> None:
+    everybody, config = world
+    fleet, path = SignedFleet(policy=UNRESTRICTED, now=unix_ms()), config.parent / "state/trust.bin"
+    identity = fleet.identity("g-north", Role.GATEWAY, "north")
+    identity.save(config.parent / "identity")
+    path.parent.mkdir()
+    intact = codec.encode({"pinned": digest(identity.root), "root": identity.root})
+    path.write_bytes(with_limit(intact))
+    async with running(config) as process:
+        heard = await everybody.hears(UP.up(MemberKind.GATEWAY, "g-north", Verb.STATE))
+        presence = codec.decode(Presence, heard[0], limit=len(heard[0]))
+        assert (presence.state, presence.too_old) == (MemberState.NOT_READY, "_SavedTrust.limit")
+        write_atomic(path, intact)
+        await everybody.hears(NORTH.broadcast(Broadcast.NODE))
+        assert process.returncode is None

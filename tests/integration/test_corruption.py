@@ -7,6 +7,8 @@ import hashlib
 import json
 import random
 import shutil
+import sqlite3
+import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -15,10 +17,12 @@ from typing import Any
 import pytest
 from fleetfed_testing.enrollment import EnrollmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared, running
+from fleetfed_testing.newer_data import with_limit
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE, Quarantine
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
@@ -37,6 +41,7 @@ from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.node.service import run_program
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Command, Manifest
 
 pytestmark = pytest.mark.slow
@@ -52,7 +57,11 @@ ROUNDS = {
     },
 }
 FLEET: dict[str, Any] = {"devices": 3, "cohort": 3, "rounds": ROUNDS}
-KEPT_BY_OPERATORS = {"ledger": "new identity", "coordinator.db": "fleetfed coordinator restore"}
+KEPT_BY_OPERATORS = {
+    "ledger": "new identity",
+    "trust.bin": "Delete it",
+    "coordinator.db": "fleetfed coordinator restore",
+}
 """The only files of a running fleet whose content cannot be had again, each with its remedy."""
 
 
@@ -192,7 +201,10 @@ async def test_training_continues_after_file_corruption_in_every_role(tmp_path: 
             }
             for path, content in contents.items():
                 # The gateway has the only copy of the latest model then.
-                if path.name not in ("ledger", "plan.bin") and "relay" not in path.parts:
+                if (
+                    path.name not in ("ledger", "record", "record.copy", "trust.bin", "plan.bin")
+                    and "relay" not in path.parts
+                ):
                     path.write_bytes(content)
         restore_backup(settings, backup, now=unix_ms())
         for name in reversed(names):
@@ -236,3 +248,21 @@ def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp
     register.write_bytes(backup)
     with closing(Enroller(service.settings)) as service.enroller:
         assert service.enroll("d-2").certificate.serial != first
+
+
+async def test_coordinator_with_an_unknown_field_in_its_quarantine_keeps_running_and_says_why(tmp_path: Path) -> None:
+    async with running(tmp_path / "fleet", **FLEET) as fleet:
+        await fleet.ask(Command.ROUND_STATUS)
+        await fleet.kill(COORDINATOR)
+        newer = with_limit(codec.encode(Quarantine()))
+        with closing(sqlite3.connect(fleet.directory.role(COORDINATOR) / "state/coordinator.db")) as database, database:
+            database.execute("INSERT OR REPLACE INTO documents VALUES (?, ?)", (QUARANTINE, newer))
+        config = fleet.directory.config(COORDINATOR)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "fleetfed.cli", "coordinator", "run", "--config", config
+        )
+        try:
+            await eventually(lambda: "Quarantine.limit" in fleet.directory.status(COORDINATOR)["not_ready_reason"])
+        finally:
+            process.terminate()
+        assert await process.wait() == 0

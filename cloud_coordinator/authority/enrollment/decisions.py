@@ -8,7 +8,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
 from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES, Move, read_moves
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.certificates import SERIALS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.verifier import Verifier
@@ -63,7 +63,7 @@ class DecisionFiles:
         """Return the current decisions.
 
         Raises:
-            ConfigError: The revocation list is not signed by the authority.
+            ConfigError: The revocation list is not signed by the authority, or is from a newer version.
             StorageError: The file of moves is corrupt.
         """
         paths = (self._directory / name for name in (REVOCATIONS, MOVES, ISSUERS))
@@ -80,6 +80,8 @@ class DecisionFiles:
             signed = path.read_bytes()
             try:
                 verifier.restore(signed, now=0)
+            except TooOldError as error:
+                raise ConfigError(f"cannot read the revocation list {path}: {error.detail}") from error
             except RemoteProtocolError as error:
                 raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
             signed_at = max(1, parse_header(signed).fields.issued_at)

@@ -179,7 +179,10 @@ class EnrollService(Service):
         Raises:
             ConfigError: the address cannot be bound, or the broker's files cannot be written.
         """
-        self._write_files()
+        if problem := self.not_ready_reason():
+            _log.error("%s", problem)
+        else:
+            self._write_files()
         try:
             self.listener = Listener(self._settings.host, self._settings.port, self._context, self._settings.limits)
         except OSError as error:
@@ -202,7 +205,11 @@ class EnrollService(Service):
             await self._server.shutdown(self._settings.limits.seconds)
 
     def not_ready_reason(self) -> str:
-        """Return an empty string, because a service that listens is ready."""
+        """Return why the authority's decisions cannot be read; empty if they can."""
+        try:
+            self.enroller.decisions.read()
+        except (ConfigError, StorageError, OSError) as error:
+            return f"the hub rejects all requests: {error}"
         return ""
 
     def status(self) -> dict[str, object]:

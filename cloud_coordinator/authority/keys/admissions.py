@@ -13,7 +13,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import admission
 from fleetfed.shared.trust.admission import DEVICE_PREFIX
@@ -55,6 +55,8 @@ def read_moves(directory: Path) -> dict[str, Move]:
     data = path.read_bytes()
     try:
         return codec.decode(Moves, data, limit=len(data)).devices
+    except TooOldError as error:
+        raise StorageError(f"cannot read {path}: {error.detail}") from error
     except RemoteProtocolError as error:
         raise StorageError(f"{path} is corrupt: {error}. Restore it from a backup of the key directory") from error
 

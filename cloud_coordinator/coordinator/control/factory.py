@@ -73,6 +73,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         clock=clock,
         publisher=coordinator.status,
         warnings=lambda: (
+            shared.revocation_problem,
             *models.warnings(),
             fleet.too_old_gateways(),
             *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),

@@ -21,10 +21,10 @@ from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.shared.audit.log import AuditEntry
 from fleetfed.shared.control.access import NOT_ALLOWED, check_access, controls_fleet
-from fleetfed.shared.control.commands import OPERATIONS, Change, GetStatus, Operation, Query
+from fleetfed.shared.control.commands import OPERATIONS, Change, GetStatus, Operation, PublishRevocations, Query
 from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
 from fleetfed.shared.control.tables import Reply
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.mqtt.profiles import QUOTAS
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire import limits
@@ -77,11 +77,16 @@ class CommandHandler:
                 assert isinstance(command, GetStatus)
             else:
                 check_access(sender, command, self._site_of, self.dispatcher.quarantine.is_withdrawn)
+            # The sender may be revoked. A new list is safe, because the authority has signed it.
+            problem = self.shared.revocation_problem
+            if problem and not isinstance(command, GetStatus | PublishRevocations):
+                raise CommandError(RejectReason.UNKNOWN_VERSION.value, problem)
             if isinstance(command, Change):
                 await self._change(call, command)
             else:
-                reply = await self.dispatcher.answer(command, call.operator)
-                call.send(self._success(call, reply if sender and controls_fleet(sender) else without_counts(reply)))
+                reply = await self._answer(command, call.operator)
+                sees_counts = sender and controls_fleet(sender) and not problem
+                call.send(self._success(call, reply if sees_counts else without_counts(reply)))
         except (CommandError, ConfigError) as error:
             rejection = error if isinstance(error, CommandError) else CommandError("invalid", str(error))
             response = call.encode(rejection)
@@ -93,6 +98,12 @@ class CommandHandler:
             if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED and kind is not GetStatus):
                 self._log(call, request, rejected=rejection.label)
             call.send(response)
+
+    async def _answer(self, command: Operation[Any], operator: str) -> Reply:
+        try:
+            return await self.dispatcher.answer(command, operator)
+        except UnreadableStateError as error:
+            raise CommandError(RejectReason.UNKNOWN_VERSION.value, str(error)) from error
 
     def _site_of(self, device: str) -> str | None:
         """Return the certified site of a device's last counted update, or else the site that a gateway reports."""

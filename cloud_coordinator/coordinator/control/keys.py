@@ -89,12 +89,13 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> Revocat
         raise CommandError(
             "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed revoke`."
         ) from error
-    current = verifier.revocations
+    current, version = verifier.revocations, verifier.stored_list_version
     differs = verifier.has_list and {*revocations.serials, *revocations.devices} != {*current.serials, *current.devices}
-    if revocations.version < current.version or (revocations.version == current.version and differs):
+    # A list that cannot be read may differ too.
+    if revocations.version < version or (revocations.version == version and (differs or verifier.list_problem)):
         raise CommandError(
             "older_list",
-            f"revocation list {revocations.version} is not newer than the current list (version {current.version}). "
+            f"revocation list {revocations.version} is not newer than the current list (version {version}). "
             "Run `fleetfed revoke` without arguments, with the latest copy of the key directory.",
         )
     return revocations

@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
 from fleetfed.shared.control.replies import PrivacyStatement
-from fleetfed.shared.errors import CorruptStateError, FleetFedError
+from fleetfed.shared.errors import CorruptStateError, FleetFedError, TooOldError, UnreadableStateError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.wire import codec
@@ -71,6 +71,7 @@ class PrivacyBudget:
 
         Raises:
             StorageError: It is corrupt.
+            TooOldError: A newer version has written it.
         """
         stored = self._store.document(ACCOUNT)
         if stored is None:
@@ -80,6 +81,13 @@ class PrivacyBudget:
         if content is None:
             raise CorruptStateError("the stored privacy accounting state is corrupt")
         return codec.decode(Account, content, limit=len(content))
+
+    def _required_account(self) -> Account:
+        """Return the account for a charge that cannot be declined, because its rounds have already run."""
+        try:
+            return self.account()
+        except TooOldError as error:
+            raise UnreadableStateError.caused_by(error, "the stored privacy account") from error
 
     def _save(self, account: Account) -> None:
         self._store.put_document(ACCOUNT, add_checksum(codec.encode(account)))
@@ -155,7 +163,7 @@ class PrivacyBudget:
             privacy = self._privacy_of(config, dimension)
         else:
             return None
-        account, segment = self.account(), Segment.of(privacy, dimension, signer=self._signer)
+        account, segment = self._required_account(), Segment.of(privacy, dimension, signer=self._signer)
         for number in rounds:
             account = account.after(segment, number)
         self._save(account)
@@ -163,7 +171,7 @@ class PrivacyBudget:
 
     def charge_at_least(self, epsilon: float, delta: float) -> None:
         """Add the cost that a signed manifest states, if the account has less: lost rounds had unknown parameters."""
-        account = self.account()
+        account = self._required_account()
         if account.epsilon(delta) < epsilon * (1 - _SLACK):
             self._save(Account(segments=(*account.segments, accounting.costing(epsilon, delta))))
 

@@ -50,7 +50,7 @@ class TrustPublisher:
         """When to call `timer`, in unix milliseconds, or None."""
         self.store = TrustStore(state / "trust.bin", identity, verifier)
         """The active metadata."""
-        self._online = OnlineTrust(self.store, identity, directory, revocations=lambda: verifier.list_version)
+        self._online = OnlineTrust(self.store, identity, directory, revocations=lambda: verifier.stored_list_version)
 
     def start(self) -> None:
         """Re-sign the metadata if that is due. Call this before the first message is verified.

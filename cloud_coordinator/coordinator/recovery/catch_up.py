@@ -190,7 +190,7 @@ class CatchUp:
             case Broadcast.REVOKED:
                 verifier, now = self.context.verifier, self.context.clock()
                 revocations = verifier.open_revocations(payload, now=now)
-                if not verifier.has_list or revocations.version > verifier.revocations.version:
+                if revocations.version > verifier.stored_list_version:
                     with self.context.outbox.transaction():
                         self.membership.revoke(payload, revocations)
                     self._note(f"took the fleet's newer revocation list {revocations.version}")

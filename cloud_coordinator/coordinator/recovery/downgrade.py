@@ -48,7 +48,9 @@ def _pause(context: Context, reason: str) -> None:
 
 
 def _why_not_resumed(context: Context, record: RoundRecord) -> str:
-    """Return why this version is too old for a round's plan or model card; empty if it is not."""
+    """Return why this version is too old for a round's revocations, plan or model card; empty if it is not."""
+    if context.verifier.list_problem:
+        return "the revocation list cannot be read, and may name a member that takes part"
     base = context.store.version(record.base)
     try:
         card = None if base is None else context.blobs.get(base.card)

@@ -43,6 +43,7 @@ from fleetfed.shared.errors import (
     RemoteProtocolError,
     StorageError,
     TooOldError,
+    UnreadableStateError,
 )
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error
@@ -161,6 +162,8 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     """
     try:
         return decode_message(cls, message)
+    except TooOldError as error:
+        raise UnreadableStateError.caused_by(error, f"a stored {cls.__name__}") from error
     except RemoteProtocolError as error:
         if error.reason is RejectReason.UNKNOWN_VERSION:
             raise StorageError(
@@ -397,7 +400,7 @@ class CoordinatorStore:
         try:
             return codec.decode(kind, stored, limit=len(stored))
         except TooOldError as error:
-            raise StorageError(f"cannot read the stored {what}: {error.detail}") from error
+            raise UnreadableStateError.caused_by(error, f"the stored {what}") from error
         except RemoteProtocolError as error:
             raise CorruptStateError(f"the stored {what} is corrupt: {error}") from error
 

@@ -29,7 +29,13 @@ from sqlalchemy import (
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.shared import schema
 from fleetfed.shared.control.replies import PrivacyStatement
-from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError, StorageError, TooOldError
+from fleetfed.shared.errors import (
+    CorruptStateError,
+    RejectReason,
+    RemoteProtocolError,
+    TooOldError,
+    UnreadableStateError,
+)
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
@@ -341,7 +347,7 @@ class Encoded(TypeDecorator[Any]):
         try:
             return None if value is None else codec.decode(self.kind, value, limit=len(value))
         except TooOldError as error:
-            raise StorageError(f"cannot read the database: {error.detail}") from error
+            raise UnreadableStateError.caused_by(error, "the database") from error
         except (RemoteProtocolError, TypeError) as error:
             raise CorruptStateError(str(error)) from error
 

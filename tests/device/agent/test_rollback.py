@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import hashlib
+import signal
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.device_site import CARD, MODEL, Site
+from fleetfed_testing.device_site import CARD, MODEL, Site, end
 from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
 from fleetfed.device.serving.applications import choose
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.shared.errors import StorageError
-from fleetfed.shared.system.files import add_checksum, strip_checksum
+from fleetfed.shared.errors import UnreadableStateError
+from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.system.mirrored_file import MirroredFile
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import make_publishable
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import Broadcast
+from tests.device.command import run
 from tests.device.storage import test_store as stored
 
 NEWER_CARD = make_publishable(with_limit(CARD.encode()))
@@ -89,20 +92,80 @@ def test_unknown_answer_is_discarded(tmp_path: Path, monkeypatch: pytest.MonkeyP
     store.close()
 
 
+def make_unknown(path: Path) -> None:
+    if path.name == "record":
+        record = MirroredFile(path)
+        record.write(with_limit(record.read() or b""))
+    elif path.name == "ledger":
+        path.write_bytes(add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
+    else:
+        path.write_bytes(with_limit(path.read_bytes()))
+
+
 @pytest.mark.parametrize("name", ["record", "ledger"])
-def test_unknown_floor_or_ledger_stops_the_device_and_stays_on_disk(tmp_path: Path, name: str) -> None:
+def test_unknown_floor_or_ledger_is_named_and_stays_on_disk(tmp_path: Path, name: str) -> None:
     store, path = DeviceStore(tmp_path), tmp_path / name
     store.debit("fleet", PrivacySpending(participations=1))
     store.close()
-    if name == "record":
-        record = MirroredFile(path)
-        record.write(with_limit(record.read() or b""))
-    else:
-        path.write_bytes(add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
+    make_unknown(path)
     before = path.read_bytes()
-    with pytest.raises(StorageError, match=rf"{name}: .* too old to understand \w+\.limit.* Install the FleetFed"):
+    with pytest.raises(UnreadableStateError, match=rf"{name}: .* too old to understand \w+\.limit. Upgrade"):
         DeviceStore(tmp_path)
     assert path.read_bytes() == before
+
+
+@pytest.mark.slow
+def test_device_says_why_it_cannot_read_its_state_and_returns_once_it_can(site: Site) -> None:
+    state = site.directory / "state"
+    store = DeviceStore(state)
+    store.debit("fleet", PrivacySpending(participations=1))
+    store.close()
+    (state / "trust.bin").write_bytes(codec.encode({"pinned": digest(site.device.root), "root": site.device.root}))
+    intact = {path: path.read_bytes() for path in state.iterdir() if path.is_file()}
+    fields = {"ledger": "_LedgerFile.limit", "record": "_Record.limit", "trust.bin": "_SavedTrust.limit"}
+    for name in fields:
+        make_unknown(state / name)
+    site.publish_model()
+    site.next_plan()
+    process = site.process()
+
+    def wait_for_presence(problem: str, unknown: str) -> None:
+        def is_shown() -> bool:
+            found = site.gateway.presence.get("d-1")
+            return found is not None and (found.problem, found.too_old) == (problem, unknown)
+
+        site.gateway.wait(is_shown)
+
+    for name, unknown in fields.items():
+        wait_for_presence("too_old", unknown)
+        site.wait_status(lambda status, unknown=unknown: unknown in status["not_ready_reason"])  # type: ignore[misc]
+        for path in state.glob(f"{name}*"):
+            write_atomic(path, b"rubbish" if name == "trust.bin" else intact[path])
+    wait_for_presence("state_unreadable", "")
+    site.wait_status(lambda status: "Delete it" in status["not_ready_reason"])
+    assert run("status", "--healthy", "--config", site.directory / "device.toml") == 1
+    assert run("status", "--config", site.directory / "device.toml") == 0
+    assert (site.gateway.updates, (state / "trust.bin").read_bytes()) == ([], b"rubbish")
+    (state / "trust.bin").unlink()
+    site.update()
+    assert "too old to understand _Record.limit" in end(process, signal.SIGTERM)
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+def test_waiting_device_reports_in_each_task_keeps_its_history_and_stops_cleanly(site: Site) -> None:
+    state = site.directory / "state"
+    state.mkdir()
+    (state / "ledger").write_bytes(b"rubbish")
+    (state / "status.json").write_text('{"rounds": [{"round": 7}], "not_ready_reason": ""}')
+    process = site.process('[data]\npath = "data.npz"\n[tasks.arm.data]\npath = "data.npz"')
+    assert site.wait_status(lambda status: "ledger is corrupt" in status["not_ready_reason"])["rounds"] == [
+        {"round": 7}
+    ]
+    site.gateway.wait(lambda: (state / "tasks/arm/status.json").exists())
+    end(process, signal.SIGTERM)
+    assert process.returncode == 0
+    assert "ledger is corrupt" in (state / "tasks/arm/status.json").read_text()
 
 
 def test_device_with_an_unknown_released_card_is_too_old_but_trains(site: Site) -> None:

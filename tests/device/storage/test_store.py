@@ -18,7 +18,13 @@ from fleetfed.device.storage.outbox import KEPT
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome, HeldModel
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import (
+    ConfigError,
+    LocalProtocolError,
+    RejectReason,
+    RemoteProtocolError,
+    UnreadableStateError,
+)
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.patch.file_patch import make_file_patch
@@ -419,7 +425,7 @@ def test_locked_store_cannot_be_opened_a_second_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["record", "answer"])
-def test_corrupt_state_file_is_discarded_and_a_repeated_answer_is_debited_again(
+def test_repeated_answer_is_debited_again_once_a_corrupt_state_file_is_gone(
     tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = DeviceStore(tmp_path)
@@ -433,9 +439,14 @@ def test_corrupt_state_file_is_discarded_and_a_repeated_answer_is_debited_again(
         raw = bytearray(copy.read_bytes())
         raw[20] ^= 1
         copy.write_bytes(raw)
+    if name == "record":
+        with pytest.raises(UnreadableStateError, match=r"version floor .* Delete it and record\.copy") as caught:
+            DeviceStore(tmp_path)
+        for copy in caught.value.paths:
+            copy.unlink()
     store = DeviceStore(tmp_path)
     store.close()
-    assert f"{path} is corrupt" in caplog.text
+    assert (f"{path} is corrupt" in caplog.text) == (name == "answer")
     assert (store.floor, store.durable_state().answer is None) == ((0, False) if name == "record" else (3, True))
     assert store.spending("fleet") == PrivacySpending(participations=2, rounds={"": 1})
 

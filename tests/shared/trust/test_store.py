@@ -15,7 +15,7 @@ from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
@@ -192,11 +192,30 @@ def test_newer_root_is_persisted_when_the_rest_of_the_bundle_is_rejected(tmp_pat
         again.take(codec.encode(old), now=NOW)
 
 
+def test_stored_bundle_whose_keys_a_newer_root_has_replaced_is_not_taken_for_corrupt(tmp_path: Path) -> None:
+    owners = Owners()
+    identity, old = member(owners, "d-1"), owners.parts()
+    store, _ = opened(tmp_path / "t", identity)
+    store.take(codec.encode(old), now=NOW)
+    owners.targets_keys = [key("new-1"), key("new-2")]
+    owners.root_()
+    with pytest.raises(RemoteProtocolError):
+        store.take(owners.bundle(targets=old.targets), now=NOW)
+    assert opened(tmp_path / "t", identity)[0].take(owners.bundle(), now=NOW)
+
+
 @pytest.mark.parametrize("content", [b"", b"rubbish", b"\x83"])
-def test_corrupt_state_file_falls_back_to_the_identity_bundle(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_state_file_is_kept_and_only_its_deletion_brings_back_the_identity_bundle(
+    tmp_path: Path, content: bytes
+) -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=3))
     (tmp_path / "t").write_bytes(content)
-    store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")))
+    identity = member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b""))
+    with pytest.raises(UnreadableStateError, match=r"is corrupt .* Delete it"):
+        opened(tmp_path / "t", identity)
+    assert (tmp_path / "t").read_bytes() == content
+    (tmp_path / "t").unlink()
+    store, verifier = opened(tmp_path / "t", identity)
     assert verifier.policy.version == 3
     assert store.take(owners.bundle(), now=NOW)
 
@@ -222,12 +241,12 @@ def test_state_file_with_an_unknown_field_is_an_error_and_stays(tmp_path: Path) 
     owners, path = Owners(), tmp_path / "t"
     opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
     path.write_bytes(newer := with_limit(path.read_bytes()))
-    with pytest.raises(StorageError, match=r"too old to understand _SavedTrust\.limit"):
+    with pytest.raises(UnreadableStateError, match=r"too old to understand _SavedTrust\.limit"):
         opened(path, member(owners, "d-1"))
     assert path.read_bytes() == newer
 
 
-def test_corrupt_stored_bundle_does_not_bring_back_replaced_keys(tmp_path: Path) -> None:
+def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_the_bundle(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
     owners.timestamp_key = key("replacement")
@@ -236,6 +255,9 @@ def test_corrupt_stored_bundle_does_not_bring_back_replaced_keys(tmp_path: Path)
     saved = _read(path)
     assert saved is not None
     path.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
+    with pytest.raises(UnreadableStateError, match="is corrupt"):
+        opened(path, identity)
+    path.write_bytes(codec.encode(replace(saved, bundle=codec.encode({"format": 1}))))
     store, _ = opened(path, identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
         store.take(old, now=NOW)

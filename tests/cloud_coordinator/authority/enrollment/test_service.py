@@ -11,14 +11,18 @@ from typing import Any
 import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, port_of, sealed, serving
 from fleetfed_testing.networks import PROXY_PASSWORD, PROXY_USER, proxy
+from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
 from fleetfed.cli.app import run
+from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS
+from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES
 from fleetfed.device.cli import main
 from fleetfed.device.enrollment.enroll import send
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.node.hub_client import NotReachedError
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
@@ -181,3 +185,21 @@ async def test_full_disk_returns_503_and_service_recovers(
                 await asyncio.to_thread(send, url, Purpose.ENROLL, b"x", ca=enrollment.ca)
         request = sealed(SigningKey.generate(), enrollment.token())
         assert await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
+
+
+@pytest.mark.parametrize("name", [REVOCATIONS, MOVES])
+async def test_hub_that_is_rolled_back_keeps_running_but_certifies_nobody_while_a_field_is_unknown(
+    enrollment: EnrollmentHarness, name: str
+) -> None:
+    enrollment.move(enrollment.enroll("d-1").certificate.id, "south")
+    path, token = enrollment.settings.authority / name, enrollment.token()
+    intact = path.read_bytes()
+    write_atomic(path, with_limit(intact) if name == MOVES else signed_with_limit(intact, enrollment.keyring._signer()))
+    request = enrollment.request("d-2", token)
+    head = f"POST /v1/enroll HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(request)}\r\n\r\n".encode()
+    async with serving(enrollment) as (service, _):
+        assert "too old to understand" in service.not_ready_reason()
+        assert (await raw(enrollment, port_of(service), head + request)).startswith(b"HTTP/1.1 503")
+        write_atomic(path, intact)
+        assert not service.not_ready_reason()
+        assert (await raw(enrollment, port_of(service), head + request)).startswith(b"HTTP/1.1 200")

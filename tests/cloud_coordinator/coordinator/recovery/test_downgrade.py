@@ -9,12 +9,21 @@ import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
+from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import ACCOUNT
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST
+from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS
 from fleetfed.shared.clock import DAY
+from fleetfed.shared.control.commands import GetStatistics
 from fleetfed.shared.control.states import State
+from fleetfed.shared.system.files import add_checksum
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Command, Outcome
-from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
+from fleetfed.shared.wire.topics import Broadcast
+from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns, train
 
 
 @pytest.fixture
@@ -97,3 +106,40 @@ async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_op
     await world.restart()
     assert "too old to understand TrustBundle.limit" in (await world.ask(Command.ROUND_START)).detail
     assert path.read_bytes() == newer
+
+
+async def test_unknown_revocation_list_stops_rounds_and_commands_until_a_newer_one_replaces_it(training: World) -> None:
+    fleet = training.fleet
+    newer = signed_with_limit(fleet.revocations(3, (77,)), fleet.signer("authority", Role.AUTHORITY, "_"))
+    training.store.put_document(REVOCATIONS, newer)
+    await training.restart()
+    assert (training.end().round, training.end().outcome) == (2, Outcome.ABORTED)
+    await train(training, 0)
+    assert training.coordinator.machine.round is None
+    assert "Revocations.limit" in " ".join((await training.ask(Command.ROUND_STATUS)).result["warnings"])
+    for command in (Command.ROUND_START, Command.MODEL_SHOW):
+        assert "too old to understand Revocations.limit" in (await training.ask(command)).detail
+    await returns(training, Broadcast.REVOKED, fleet.revocations(2, ()))
+    assert (await training.ask(Command.KEYS_REVOKE, revocations=fleet.revocations(3, ()))).error == "older_list"
+    assert training.store.document(REVOCATIONS) == newer
+    assert not (await training.ask(Command.KEYS_REVOKE, revocations=fleet.revocations(4, (77,)))).error
+    assert not (await training.ask(Command.ROUND_START)).error
+    await train(training, 1)
+    assert await outcomes(training) == ["committed", "aborted", "committed"]
+
+
+@pytest.mark.slow
+async def test_unknown_privacy_account_rejects_private_rounds_and_stays(start: Start) -> None:
+    world = start("own", autostart=False)
+    world.store.put_document(ACCOUNT, newer := add_checksum(with_limit(codec.encode(Account()))))
+    await world.restart()
+    await train(world, 0)
+    privacy = {"mechanism": "coordinator", "noise_multiplier": 40.0, "epsilon": 8.0}
+    assert "too old to understand Account.limit" in (await world.ask(Command.ROUND_START, privacy=privacy)).detail
+    assert (world.coordinator.machine.round, world.store.document(ACCOUNT)) == (None, newer)
+
+
+async def test_unknown_statistics_reject_only_the_command_that_reads_them(training: World) -> None:
+    training.store.put_document(STATISTICS, with_limit(codec.encode({})))
+    assert "too old to understand" in (await training.ask(GetStatistics.command, round=1)).detail
+    assert not (await training.ask(Command.ROUND_STATUS)).error
