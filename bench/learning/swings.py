@@ -21,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import MeasuredO
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 
 EXAMPLES: Final = 200
+VALIDATION: Final = 300
 FLEETS: Final = ((2, 1.0), (6, 1.0), (12, 0.5))
 """The number of devices, and the fraction of them in each round."""
 
@@ -50,7 +51,7 @@ def discarded(accuracies: Iterable[float]) -> int:
     """Return how many versions count as ruined."""
     course, count = Course(), 0
     for accuracy in accuracies:
-        if course.is_ruined(accuracy):
+        if course.is_ruined(accuracy, VALIDATION):
             count += 1
         else:
             course = course.after(accuracy)
@@ -72,7 +73,7 @@ def main() -> None:
                 "digits",
                 partition(x, y, devices=count, by="dirichlet", alpha=0.1, seed=seed),
                 options.rounds,
-                validation=(test.x[:300], test.y[:300]),
+                validation=(test.x[:VALIDATION], test.y[:VALIDATION]),
                 fraction=fraction,
                 minimum_cohort=2,
                 epochs=3,
@@ -92,7 +93,7 @@ def main() -> None:
             validated = [row["accuracy"] for row in rows]
             print(
                 f"{count:7}{fraction:9}{seed:5}{fall:6.2f}{pauses(MeasuredOn.HOLDOUT, held_out)!s:>16}"
-                f"{pauses(MeasuredOn.VALIDATION, ((each, 300, 0) for each in validated))!s:>18}"
+                f"{pauses(MeasuredOn.VALIDATION, ((each, VALIDATION, 0) for each in validated))!s:>18}"
                 f"{discarded(validated):11}",
                 flush=True,
             )

@@ -5,6 +5,7 @@ The shipped rules with their thresholds; only their durations are shorter (`moni
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 import shutil
@@ -31,6 +32,7 @@ from fleetfed_testing.monitored_fleet import (
 )
 from fleetfed_testing.prometheus import ALERTS
 from fleetfed_testing.proxies import Proxy
+from fleetfed_testing.simulated_digits import run
 from fleetfed_testing.trainers import DRIFTED
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
@@ -157,9 +159,6 @@ async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_pa
         digits(fleet)
         fleet.settings.tables["release"] = {"seconds": 5.0}
         await fleet.start()
-        await fleet.until(lambda _: True)
-        # These trainers learn nothing, so no version is released automatically. A rollback needs an earlier release.
-        await fleet.ask(Command.RELEASE_PROMOTE, version=1)
         async with monitored(fleet) as prometheus:
             set_behavior(fleet, "stands out", "d-04")
             await fleet.begin(3)
@@ -186,6 +185,10 @@ async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_pa
             await prometheus.until(quiet=("FleetfedRoundsAbort", "FleetfedModelDiverged"))
             await fleet.until(lambda status: status.state == "finished")
 
+            # These trainers learn nothing, and a rollback needs an earlier release that is usable.
+            trained = await asyncio.to_thread(run, 3, epochs=5, optimizer="adam", learning_rate=0.003)
+            published = await fleet.publish(trained.save(tmp_path / "trained.tflite"))
+            await fleet.ask(Command.RELEASE_PROMOTE, version=published["version"])
             # The first model knows nothing, and the devices see that.
             await fleet.publish(fleet.model)
             await fleet.ask(Command.RELEASE_PROMOTE, version=(await fleet.ask(Command.ROUND_STATUS))["version"])

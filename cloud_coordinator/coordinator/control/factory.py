@@ -55,6 +55,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         uploads=uploads,
     )
     releases = ReleaseCommands(
+        machine=machine,
         config=config.release,
         store=store,
         versions=versions,
@@ -80,7 +81,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,
             *deadline_advice(fleet.reachable(), machine.run.config, failing=machine.failures > 0, now=clock()),
-            *releases.warnings(machine.run.config),
+            *releases.warnings(),
             coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),
         ),

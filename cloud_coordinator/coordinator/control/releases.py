@@ -7,26 +7,20 @@ from dataclasses import asdict, dataclass, replace
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.control.models import find_version, in_thread
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
-from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.divergence import LARGE_FALL, is_guessing
-from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.wire.blobs import unwrap
-from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import MONITOR, NOISE, Metric, Score
+from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
 
 
 @dataclass(kw_only=True)
@@ -38,6 +32,7 @@ class ReleaseCommands:
     """
 
     config: ReleaseConfig
+    machine: CoordinatorMachine
     store: CoordinatorStore
     versions: Versions
     fleet: KnownFleet
@@ -50,8 +45,9 @@ class ReleaseCommands:
         log = self.registry.releases
         return ReleaseList(releases=tuple(map(self._row, reversed(log.records))), held=log.held)
 
-    def warnings(self, run: RoundConfig) -> list[str]:
+    def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue, and about scores that cannot do what a run asks for."""
+        run = self.machine.run.config
         found = self._other_model() or [overdue(self.registry.releases, self.config, self.versions.latest_number)]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
@@ -124,36 +120,20 @@ class ReleaseCommands:
                 "there is no earlier release to roll back to. Choose a version from `fleetfed model list`, and "
                 "release it with `fleetfed release promote VERSION`.",
             )
-        # A canary release can always be withdrawn, or it would reach all devices after its trial period.
         if self.registry.releases.last(ReleaseStage.CANARY) is None:
             (release,) = after.named
             self.versions.check_card(release.card, f"version {release.version}")
-            if flaw := self._flaw(release):
-                raise CommandError(
-                    "nothing_before",
-                    f"cannot roll back, because the previous release (version {release.version}) {flaw}. Choose a "
-                    "version from `fleetfed model list`. To release this one anyway, run "
-                    f"`{self.registry.promote_command(release.version)}`.",
-                )
+        if obstacle := self.registry.rollback_obstacle(self.machine.run.config.monitor):
+            raise CommandError(
+                "nothing_before",
+                f"cannot roll back, because {obstacle}. Choose a version from `fleetfed model list`. To release this "
+                f"one anyway, run `{self.registry.promote_command(after.named[0].version)}`.",
+            )
         return lambda: self._apply(after)
 
     def hold(self, command: commands.HoldReleases) -> Callable[[], ReleaseList]:
         """Suspend or resume automatic releases."""
         return lambda: self._apply(replace(self.registry.releases, held=bool(command.held)))
-
-    def _flaw(self, release: Release) -> str:
-        """Return why an earlier release is useless to applications, or an empty string."""
-        blobs, metrics_of = self.registry.context.blobs, self.registry.metrics_of
-        file, encoded = (unwrap(ref, blobs.get(ref.digest)) for ref in (release.file, release.card))
-        card = ModelCard.decode(encoded)
-        if is_untrained(file, card):
-            return "is untrained"
-        score, active = (Score.of(metrics_of(each)) for each in (release.version, self.registry.released_version))
-        if card.metric is not Metric.ACCURACY or score is None or not is_guessing(score.value, chance_of(card)):
-            return ""
-        # With many classes, a low accuracy may be all that the model can reach.
-        is_far_worse = active is None or active.value - score.value > LARGE_FALL
-        return f"has an accuracy of only {score.value:.3f}" if is_far_worse else ""
 
     def _apply(self, changed: ReleaseLog) -> ReleaseList:
         self.registry.change_releases(changed)

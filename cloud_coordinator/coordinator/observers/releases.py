@@ -13,7 +13,6 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.release.collapse import fell_from, has_learned_nothing, held_out_score
 from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseStage,
@@ -31,7 +30,6 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Rep
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
-from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control.states import State
@@ -39,7 +37,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan, Release
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import Score
 
 _GATHER: Final = 30_000
 """Milliseconds after a start in which the gateways' device lists arrive."""
@@ -121,27 +119,7 @@ class ReleaseObserver(Observer):
                 base = made = kept
         log = self.registry.releases.rescored(monitor, self.registry.metrics_of)
         chosen = candidate(log, self._config, base=base, made=made, last=last, monitor=monitor)
-        return None if chosen is None or self._collapse(chosen, monitor) else chosen
-
-    def _collapse(self, version: VersionRecord, monitor: Metric | None) -> str:
-        """Return how a version's score has collapsed, or an empty string."""
-        registry = self.registry
-        card = registry.versions.card(version)
-        chance = chance_of(card) if card.metric is Metric.ACCURACY else 0.0
-        if registry.released_version:
-            others = registry.releases.reference_versions(registry.metrics_of)
-        else:
-            own = Score.of(version.metrics)
-            if own is not None and has_learned_nothing(own, chance=chance):
-                return f"version {version.version} has an accuracy of {own.value:.4g}, which is about that of guessing"
-            others = {each.version for each in registry.versions.recent if each.version >= registry.releases.restarted}
-        if (score := held_out_score(version.metrics, monitor)) is None:
-            return ""
-        scores = (held_out_score(registry.metrics_of(number), score.metric) for number in others - {version.version})
-        baseline = fell_from(score, filter(None, scores), chance=chance)
-        if baseline is None:
-            return ""
-        return f"version {version.version} has {score.metric.of_holdout} {score.value:.4g}, down from {baseline:.4g}"
+        return None if chosen is None or self.registry.collapse_of(chosen, monitor) else chosen
 
     def _prefers_latest(self, plan: Plan, reports: Reports) -> bool:
         """Return whether drift detection found the latest version better on devices than the release.
@@ -166,7 +144,8 @@ class ReleaseObserver(Observer):
                 what = f"release {compared[0]} is worse on devices than release {compared[1]}, but was not rolled back"
                 self.unconfirmed.add(Report.COMPARISON, what, round_=plan.round)
             tolerance = math.inf
-        return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock())
+        obstacle = self.registry.rollback_obstacle(self.machine.run.config.monitor)
+        return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock(), obstacle=obstacle)
 
     def warnings(self) -> Iterable[str]:
         """Return a warning if the model has collapsed, or if scores have blocked releases for several rounds."""
@@ -182,7 +161,7 @@ class ReleaseObserver(Observer):
         collapse = ""
         # After a rollback of the software, the card may be unreadable. The status must then still work.
         with suppress(ConfigError, StorageError):
-            collapse = self._collapse(scored, monitor) if is_due else ""
+            collapse = registry.collapse_of(scored, monitor) if is_due else ""
         if collapse:
             return [
                 f"releases are blocked: {collapse}. Check the round settings and the devices' data. To release it "
@@ -201,7 +180,8 @@ class ReleaseObserver(Observer):
 
     def timer(self, now: int) -> Sequence[events.Event]:
         """Promote the latest release or roll it back, depending on how many devices hold it back."""
-        self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now))
+        obstacle = self.registry.rollback_obstacle(self.machine.run.config.monitor)
+        self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now, obstacle=obstacle))
         return ()
 
     def workload(self, now: int) -> Workload:

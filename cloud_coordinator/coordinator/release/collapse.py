@@ -1,7 +1,8 @@
-"""Decide whether a version has collapsed, by held-out scores that need no confirmation. Pure.
+"""Decide whether a version has collapsed, by scores that need no confirmation. Pure.
 
-One device can make such a score up. A false low score only delays a release. A false high score must not become the
-baseline, so the baseline is the second-best score. The best one counts only against a model that guesses.
+A version has *collapsed* if it only guesses, or if its held-out score is far worse than the baseline. One device can
+make such a score up. A false low score only delays a release. A false high score must not become the baseline, so the
+baseline is the second-best score.
 """
 
 from __future__ import annotations
@@ -24,25 +25,32 @@ def held_out_score(metrics: Mapping[str, float], monitor: Metric | None) -> Scor
     return score if score is not None and score.held_out and metrics.get(NOISE, 0.0) <= _MOST_NOISE else None
 
 
-def fell_from(score: Score, earlier: Iterable[Score], *, chance: float) -> float | None:
-    """Return the baseline from which a score has collapsed, or None if it has not.
+def large_fall(metric: Metric) -> float:
+    """Return the `worse_by` beyond which a score has collapsed."""
+    return _LARGE_RISE if metric.lower_is_better else LARGE_FALL
+
+
+def collapse(
+    metrics: Mapping[str, float], others: Iterable[Mapping[str, float]], *, chance: float, monitor: Metric | None
+) -> str:
+    """Return how a version has collapsed, as words that follow its name; or an empty string.
 
     Args:
-        score: The score of a version.
-        earlier: The scores of other versions, in the same metric.
-        chance: The accuracy of guessing.
+        metrics: The metrics of the version.
+        others: The metrics of the versions to compare it with.
+        chance: The accuracy of guessing, or 0 for a model with another metric.
+        monitor: The metric that decides, or None for the model's own.
     """
+    accuracy = Score.of(metrics, Metric.ACCURACY)
+    if chance and accuracy is not None and is_guessing(accuracy.value, chance):
+        return f"has an accuracy of {accuracy.value:.4g}, which is about that of guessing"
+    score = held_out_score(metrics, monitor)
+    if score is None:
+        return ""
     metric = score.metric
-    best_first = sorted((each.value for each in earlier), reverse=not metric.lower_is_better)
-    rank = 0 if has_learned_nothing(score, chance=chance) else 1
-    if len(best_first) <= rank:
-        return None
-    large = _LARGE_RISE if metric.lower_is_better else LARGE_FALL
+    scores = filter(None, (held_out_score(each, metric) for each in others))
+    best_first = sorted((each.value for each in scores), reverse=not metric.lower_is_better)
     # A fall of exactly 20 points must not depend on rounding errors.
-    fall = round(worse_by(best_first[rank], score.value, metric), 3)
-    return best_first[rank] if fall > large else None
-
-
-def has_learned_nothing(score: Score, *, chance: float) -> bool:
-    """Return whether a score is that of a random model. With many classes, a few points are already progress."""
-    return score.metric is Metric.ACCURACY and is_guessing(score.value, chance) and score.value <= 2 * chance
+    if len(best_first) < 2 or round(worse_by(best_first[1], score.value, metric), 3) <= large_fall(metric):
+        return ""
+    return f"has {metric.of_holdout} {score.value:.4g}, down from {best_first[1]:.4g}"

@@ -193,22 +193,26 @@ class ReleaseLog:
         """Return the versions whose held-out scores show whether a later one has collapsed.
 
         These are the good releases since the last one that an operator or the devices chose, and the neighbors of the
-        active one. Their scores never expire, but drift discards them.
+        latest one. Their scores never expire, but drift discards them.
         """
         found: set[int] = set()
-        for each in self.records:
+        good = [each for each in self.records if each.stage in (ReleaseStage.ACTIVE, ReleaseStage.REPLACED)]
+        for each in good:
             number = each.release.version
-            if each.stage not in (ReleaseStage.ACTIVE, ReleaseStage.REPLACED):
-                continue
             has_drifted = each.outdated and not metrics_of(number).get(UNCONFIRMED)
             if each.reason or has_drifted:
                 found.clear()
             if has_drifted:
                 continue
             found.add(number)
-            if each.stage is ReleaseStage.ACTIVE:
+            if each is good[-1]:
                 found.update(range(number if each.reason else number - 1, number + _FOLLOWING + 1))
         return {number for number in found if number >= self.restarted}
+
+    def before(self, record: ReleaseRecord) -> ReleaseLog:
+        """Return the releases that were made before one of the `records`."""
+        restarted = self.restarted if self.restarted <= record.release.version else 0
+        return replace(self, records=self.records[: self.records.index(record)], restarted=restarted)
 
     def rescored(self, metric: Metric, metrics_of: Callable[[int], Mapping[str, float]]) -> ReleaseLog:
         """Return the releases with their scores in this metric, where ``metrics_of`` their version has one."""
@@ -374,17 +378,17 @@ def as_canary(release: Release, config: ReleaseConfig) -> Release:
     return replace(release, fraction=config.fraction, labels=config.labels, sites=config.sites)
 
 
-def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
-    """Promote the latest release to all devices or roll it back, based on its devices' reports."""
+def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, obstacle: str = "") -> ReleaseLog:
+    """Promote the latest release to all devices or roll it back, based on its devices' reports.
+
+    An ``obstacle`` says why the previous release must not be used again.
+    """
     record = log.last(ReleaseStage.CANARY) or log.last(ReleaseStage.ACTIVE)
     assert record is not None
     verdict = Verdict.of(record.release, lists)
     if verdict.is_worse:
-        back = log.roll_back(ReleaseStage.WORSE, str(verdict), now)
+        back = _roll_back_worse(log, str(verdict), now, obstacle)
         if back is not None:
-            _log.error(
-                "release of version %d: %s. Rolling back to the previous release.", record.release.version, verdict
-            )
             return back
     elif not verdict.devices and record.stage is ReleaseStage.CANARY:
         _log.error(
@@ -410,9 +414,12 @@ def sure_gain(comparison: Comparison, metric: Metric) -> float:
 
 
 def judge_scores(
-    log: ReleaseLog, comparison: Comparison | None, metric: Metric, *, tolerance: float, now: int
+    log: ReleaseLog, comparison: Comparison | None, metric: Metric, *, tolerance: float, now: int, obstacle: str = ""
 ) -> ReleaseLog:
-    """Record how the releases `ReleaseLog.to_compare` scored on devices, and roll the newer one back if it is worse."""
+    """Record how the releases `ReleaseLog.to_compare` scored on devices, and roll the newer one back if it is worse.
+
+    An ``obstacle`` says why the older one must not be used again.
+    """
     record = log.last(ReleaseStage.CANARY) or log.last(ReleaseStage.ACTIVE)
     assert record is not None
     scored = replace(record, compared=True, comparison=comparison)
@@ -423,8 +430,19 @@ def judge_scores(
         f"worse on {comparison.worse} of {comparison.devices} devices: {metric} {comparison.newer:.4g}, previously "
         f"{comparison.older:.4g}"
     )
-    _log.error("the release of version %d is %s. Rolling back to the previous release.", record.release.version, reason)
-    return log.roll_back(ReleaseStage.WORSE, reason, now) or log
+    return _roll_back_worse(log, reason, now, obstacle) or log
+
+
+def _roll_back_worse(log: ReleaseLog, reason: str, now: int, obstacle: str) -> ReleaseLog | None:
+    """Roll back the latest release; return None if there is no usable one before it."""
+    version = log.named[0].version
+    if obstacle:
+        _log.error("release of version %d: %s. It is not rolled back, because %s.", version, reason, obstacle)
+        return None
+    back = log.roll_back(ReleaseStage.WORSE, reason, now)
+    if back is not None:
+        _log.error("release of version %d: %s. Rolling back to the previous release.", version, reason)
+    return back
 
 
 def due(log: ReleaseLog, config: ReleaseConfig) -> int | None:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
-from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, large_fall
+from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
+from fleetfed.shared.errors import RemoteProtocolError, StorageError
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Score
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
 
 
 @dataclass(kw_only=True, eq=False)
@@ -66,7 +72,7 @@ class ModelRegistry:
         """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""
         log = replace(self.releases, restarted=record.version)
         is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
-        if is_first and not self.has_random_weights(record):
+        if is_first and not self.has_random_weights(record) and not self._collapse_against(record, (), None):
             log = log.add(
                 self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
             )
@@ -77,6 +83,47 @@ class ModelRegistry:
         if record.origin is Origin.ROUND or record.file is None:
             return False
         return is_untrained(self.context.blobs.get(record.file), self.versions.card(record))
+
+    def collapse_of(self, record: VersionRecord, monitor: Metric | None) -> str:
+        """Return how a recent version has collapsed, or an empty string."""
+        if self.released_version:
+            others = self.releases.reference_versions(self.metrics_of)
+        else:
+            others = {each.version for each in self.versions.recent if each.version >= self.releases.restarted}
+        return self._collapse_against(record, others - {record.version}, monitor)
+
+    def _collapse_against(self, record: VersionRecord, others: Iterable[int], monitor: Metric | None) -> str:
+        chance = chance_of(self.versions.card(record))
+        found = collapse(record.metrics, map(self.metrics_of, others), chance=chance, monitor=monitor)
+        return found and f"version {record.version} {found}"
+
+    def rollback_obstacle(self, monitor: Metric | None) -> str:
+        """Return why a rollback must not restore the previous release, or an empty string."""
+        previous = self.releases.last(ReleaseStage.REPLACED)
+        # A canary release can always be withdrawn, or it would reach all devices after its trial period.
+        if previous is None or self.releases.last(ReleaseStage.CANARY) is not None:
+            return ""
+        try:
+            flaw = self._flaw(previous, monitor)
+        except (RemoteProtocolError, StorageError) as error:
+            flaw = f"cannot be read: {error}"
+        return flaw and f"the previous release (version {previous.release.version}) {flaw}"
+
+    def _flaw(self, record: ReleaseRecord, monitor: Metric | None) -> str:
+        """Return why an earlier release is useless to applications, or an empty string."""
+        release, blobs = record.release, self.context.blobs
+        card = ModelCard.decode(unwrap(release.card, blobs.get(release.card.digest)))
+        version, metrics = self.context.store.version(release.version), self.metrics_of(release.version)
+        is_of_round = version is not None and version.origin is Origin.ROUND
+        if not is_of_round and is_untrained(unwrap(release.file, blobs.get(release.file.digest)), card):
+            return "is untrained"
+        # A release has not collapsed just because later ones are better.
+        before = self.releases.before(record)
+        score = Score.of(metrics, monitor)
+        if score is not None and before.is_worse(score, large_fall(score.metric)):
+            return f"has {score.metric} {score.value:.4g}, which is far worse than an earlier release"
+        earlier = [number for number in before.reference_versions(self.metrics_of) if number < release.version]
+        return collapse(metrics, map(self.metrics_of, earlier), chance=chance_of(card), monitor=monitor)
 
     def metrics_of(self, version: int) -> dict[str, float]:
         """Return the metrics of a version, or none if it is unknown."""

@@ -18,7 +18,8 @@ _UNNAMED: Final = re.compile(r"\d{4,}\.\w+")
 def is_untrained(file: bytes, card: ModelCard) -> bool:
     """Return whether a model's output layer still has the initial values of Keras or PyTorch.
 
-    A new head on a pretrained base counts as untrained. A custom initializer may go unnoticed.
+    A new head on a pretrained base counts as untrained. A custom initializer is noticed only if biases start
+    at a constant.
     """
     weights = read_weights(file, card.table)
     widths = {output.shape[-1] for output in card.outputs if output.shape}
@@ -34,9 +35,10 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
         for name, values in tensors.items()
         if name.endswith(("bias", "beta")) or (_UNNAMED.fullmatch(name) and values.ndim == 1)
     ]
-    # Keras starts a bias at zero, and one step of training changes it.
-    zero = [values for values in biases if not values.any()]
-    if zero and (len(zero) == len(biases) or any(values.size in widths for values in zero)):
+    # Most initializers start a bias at zero or another constant, and one step of training makes its values differ.
+    telling = [values for values in biases if values.size > 1 or not values.any()]
+    constant = [values for values in telling if values.min() == values.max()]
+    if constant and (len(constant) == len(telling) or any(values.size in widths for values in constant)):
         return True
     kernels = (values for name, values in tensors.items() if name.endswith("weight") or _UNNAMED.fullmatch(name))
     return any(values.ndim > 1 and len(values) in widths and _has_pytorch_range(values) for values in kernels)

@@ -29,6 +29,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     Quality,
     Standing,
     judge,
+    loss_explosion,
 )
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
@@ -39,7 +40,7 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import DeclineReason, Proposal
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import Metric, Score
 
 _log = logging.getLogger(__name__)
 
@@ -98,7 +99,7 @@ class GuardState:
         good: Settings of the last round whose version is known to be good.
         latest: Settings of the round that made the latest version.
         stops: Divergences since the last good version.
-        course: The accuracy of all versions on the validation set.
+        course: The scores of all versions on the validation set.
         configured: The settings of the last good round as configured, before any schedule.
         proven: Good versions in a row with these settings.
         discarded: Ruined versions since the last good version or pause.
@@ -178,14 +179,17 @@ class DivergenceGuard:
             return Judgment(state=replace(state, latest=used))
         standing = state.standing if quality.confirmed else state.last_standing
         verdict = judge(standing, quality)
-        if config.stop_at_divergence and (ruin := _ruin(state.course, quality)):
+        score = _course_score(made.record, quality, config.monitor)
+        if score is not None and score.metric is not state.course.metric:
+            state = replace(state, course=Course(metric=score.metric))
+        if config.stop_at_divergence and (ruin := _ruin(state.course, score, quality.examples)):
             judgment = self._judge_ruin(state, ruin, verdict.divergence, config=config)
             if judgment is not None:
                 return judgment
             if state.stops and not verdict.divergence:
                 # Otherwise, a change that costs a few points on purpose would pause the rounds after every resume.
                 _log.warning("round %d: %s. Rounds were resumed, so this is the new baseline.", number, ruin)
-                state = replace(state, course=Course())
+                state = replace(state, course=Course(metric=state.course.metric))
             else:
                 verdict = DivergenceVerdict(standing, verdict.divergence or ruin)
         if verdict.divergence and not config.stop_at_divergence and math.isfinite(quality.loss or 0.0):
@@ -200,6 +204,8 @@ class DivergenceGuard:
             )
             verdict = judge(Standing(), quality)
         if not verdict.divergence:
+            if score is not None:
+                state = replace(state, course=state.course.after(score.value))
             accepted = self._accept(state, verdict.standing, quality, config)
             return Judgment(state=replace(accepted, good=state.latest if before else used, latest=used))
         guilty, blamed = (base.round, state.latest) if before else (number, used)
@@ -217,13 +223,11 @@ class DivergenceGuard:
 
     def _accept(self, state: GuardState, standing: Standing, quality: Quality, config: RoundConfig) -> GuardState:
         """Return the state after a good version, whose score ``standing`` includes."""
-        course, configured = state.course, self._configured(config)
-        if quality.on is MeasuredOn.VALIDATION and quality.accuracy is not None:
-            course = course.after(quality.accuracy)
+        configured = self._configured(config)
         return GuardState(
             standing=standing if quality.confirmed else state.standing,
             unconfirmed=Standing() if quality.confirmed else standing,
-            course=course,
+            course=state.course,
             configured=configured,
             proven=state.proven + 1 if configured == state.configured else 1,
         )
@@ -252,7 +256,8 @@ class DivergenceGuard:
     def _has_new_data(self, state: GuardState, standing: Standing, quality: Quality, used: Settings) -> bool:
         """Return whether the devices measured weights that are known to be good, so that only the data can differ."""
         # A training loss also depends on the settings.
-        other_settings = quality.on is MeasuredOn.TRAINING and (not state.good or changed(state.good, used))
+        is_training_loss = quality.on is MeasuredOn.TRAINING and loss_explosion(standing, quality)
+        other_settings = is_training_loss and (not state.good or changed(state.good, used))
         if other_settings or not math.isfinite(quality.loss or 0.0):
             return False
         good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.good)
@@ -279,6 +284,7 @@ class DivergenceGuard:
         return Quality(
             version=base.version,
             on=MeasuredOn.TRAINING,
+            error=_error(card, meta.holdout_score),
             loss=meta.training_loss,
             examples=meta.examples,
             chance=0.0,
@@ -287,19 +293,21 @@ class DivergenceGuard:
         )
 
     def _validated(self, record: VersionRecord) -> Quality | None:
+        card = self._versions.card(record)
         accuracy, loss = record.metrics.get(Metric.ACCURACY), record.metrics.get("loss")
         # A model that is judged by its loss may give up accuracy in one output for another.
-        accuracy = None if self._versions.card(record).metric is Metric.LOSS else accuracy
+        accuracy = None if card.metric is Metric.LOSS else accuracy
         if self._versions.evaluator is None or (accuracy is None and loss is None):
             return None
         return Quality(
             version=record.version,
             on=MeasuredOn.VALIDATION,
             accuracy=accuracy,
+            error=_error(card, record.metrics.get(card.metric)),
             loss=loss,
             examples=self._versions.evaluator.examples,
             chance=self._versions.evaluator.chance,
-            guessing=_guessing(self._versions.card(record)),
+            guessing=_guessing(card),
         )
 
     def _harmful(self, config: RoundConfig) -> dict[str, str]:
@@ -378,23 +386,38 @@ class DivergenceGuard:
         return dict(sorted(found.items(), key=lambda each: -each[1])[:_NAMED])
 
 
-def _ruin(course: Course, quality: Quality) -> str:
+def _course_score(record: VersionRecord, quality: Quality, monitor: Metric | None) -> Score | None:
+    """Return the score that shows whether a version is ruined: the monitor if it has points, else the accuracy."""
+    if quality.on is not MeasuredOn.VALIDATION:
+        return None
+    if monitor is not None and not monitor.lower_is_better and 0 <= record.metrics.get(monitor, -1.0) <= 1:
+        return Score(monitor, record.metrics[monitor])
+    return None if quality.accuracy is None else Score(Metric.ACCURACY, quality.accuracy)
+
+
+def _ruin(course: Course, score: Score | None, examples: int) -> str:
     """Return how a sum has ruined a version, or an empty string."""
-    if quality.on is not MeasuredOn.VALIDATION or quality.accuracy is None or not course.is_ruined(quality.accuracy):
+    if score is None or not course.is_ruined(score.value, examples):
         return ""
-    return f"the accuracy on {quality.on.value} fell to {quality.accuracy:.3f}, and the best was {course.best:.3f}"
+    return f"the {score.metric} on the validation set fell to {score.value:.3f}, and the best was {course.best:.3f}"
+
+
+def _error(card: ModelCard, score: float | None) -> float | None:
+    """Return a model's score if it is an error or a loss that can be compared by a factor."""
+    return score if card.metric.lower_is_better and score is not None and 0 < score < math.inf else None
 
 
 def chance_of(card: ModelCard) -> float:
-    """Return the accuracy of guessing, if all classes are equally frequent. The model's metric must be accuracy."""
-    return math.exp(-_guessing(card))
+    """Return the accuracy of guessing if all classes are equally frequent; 0 for a model with another metric."""
+    if card.metric is not Metric.ACCURACY:
+        return 0.0
+    return 1 / (card.classes if card.task is Task.CLASSIFICATION else 2)
 
 
 def _guessing(card: ModelCard) -> float:
     """Return the loss of a model that gives every class the same probability; 0 if that is not known."""
-    if card.metric is not Metric.ACCURACY:
-        return 0.0
-    return math.log(card.classes if card.task is Task.CLASSIFICATION else 2)
+    chance = chance_of(card)
+    return -math.log(chance) if chance else 0.0
 
 
 def _blame_settings(names: Sequence[str], before: Settings, now: Settings) -> str:

@@ -120,6 +120,7 @@ class Misbehaving(_Pausable):
 
 
 DRIFTED = "drifted"
+SPOIL = "spoil"
 BEHAVIOR = "behavior"
 _BEHAVIORS: dict[str, Callable[[Delta], Delta]] = {
     "explodes": lambda delta: np.full_like(delta, np.nan),
@@ -137,6 +138,17 @@ class Hurried(TfliteTrainer):
         return super().train(replace(task, time_is_up=lambda _: slow and next(batches) >= 3))
 
 
+class Spoiler(TfliteTrainer):
+    """Trains for real, but sends large random signs while the device's directory has a file `SPOIL`."""
+
+    def train(self, task: TrainingTask) -> Trained:
+        trained = super().train(task)
+        if not (self._config.state.parent / SPOIL).exists():
+            return trained
+        signs = np.random.default_rng(0).choice([-1.0, 1.0], trained.delta.size)
+        return replace(trained, delta=signs.astype(np.float32))
+
+
 class HeavyBall:
     """A server optimizer with a state."""
 
@@ -149,6 +161,7 @@ class HeavyBall:
 
 
 one_hot = OneHot
+spoiler = Spoiler
 slow = Slow
 repeatable = Repeatable
 misbehaving = Misbehaving

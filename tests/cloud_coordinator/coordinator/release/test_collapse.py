@@ -6,11 +6,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.small_models import with_output, write_model
 
-from fleetfed.cloud_coordinator.coordinator.release.collapse import fell_from, held_out_score
+from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score
 from fleetfed.shared.control.states import State
+from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import NOISE, Metric, Score
+from fleetfed.shared.wire.metric import NOISE, Metric
+from tests.cloud_coordinator.coordinator.release.test_log import devices
 from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
 
@@ -72,21 +75,60 @@ async def test_one_false_high_score_neither_pauses_rounds_nor_blocks_a_release(
     assert (fleet.world.state(), named(fleet.world)) == (State.COLLECTING, [honest_before + 3])
 
 
-async def test_a_rollback_does_not_lead_to_a_collapsed_release(unguarded: Fleet) -> None:
-    world = unguarded.world
-    await score(unguarded, 0.9, 0.9, 0.2)
-    await world.ask(Command.RELEASE_PROMOTE, version=3)
-    await score(unguarded, 0.9)
-    assert named(world) == [4]
-    answer = await world.ask(Command.RELEASE_ROLLBACK)
-    assert (answer.error, named(world)) == ("nothing_before", [4])
+async def test_a_lasting_fall_after_one_good_score_pauses_rounds_and_restores_that_version(fleet: Fleet) -> None:
+    await score(fleet, 0.2, 0.96, *[0.19] * 4)
+    assert (fleet.world.state(), named(fleet.world)) == (State.PAUSED, [2])
+    assert fleet.world.coordinator.versions.recent[0].source == 2
+
+
+async def test_a_ruined_regression_is_not_released_and_pauses_rounds(fleet: Fleet, tmp_path: Path) -> None:
+    world, path = fleet.world, write_model(tmp_path / "numbers", seed=2)
+    card = ModelCard.decode(path.with_suffix(".card").read_bytes())
+    path.with_suffix(".card").write_bytes(with_output(card, task=Task.REGRESSION, classes=0, class_names=()).encode())
+    assert (await world.publish(path)).error == ""
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
+    await score(fleet, 0.9, 0.3, 0.25, *[0.9] * 4)
+    assert (world.state(), named(world)) == (State.PAUSED, [4])
+    assert world.coordinator.versions.recent[0].source == 4
+    assert "error rose to 0.9 from 0.3" in (await world.ask(Command.ROUND_STATUS)).result["waiting_for"]
+
+
+async def release_after_a_collapsed_one(fleet: Fleet, accuracy: float) -> None:
+    await score(fleet, 0.9, 0.9, accuracy)
+    await fleet.world.ask(Command.RELEASE_PROMOTE, version=3)
+    await score(fleet, 0.9)
+    assert named(fleet.world) == [4]
+
+
+@pytest.mark.parametrize("accuracy", [0.2, 0.6])
+async def test_a_rollback_does_not_lead_to_a_collapsed_release(unguarded: Fleet, accuracy: float) -> None:
+    await release_after_a_collapsed_one(unguarded, accuracy)
+    answer = await unguarded.world.ask(Command.RELEASE_ROLLBACK)
+    assert (answer.error, named(unguarded.world)) == ("nothing_before", [4])
     assert "`fleetfed release promote 3`" in answer.detail
 
 
-@pytest.mark.parametrize(("error", "baseline"), [(2.9, None), (3.1, 2.0)])
-def test_an_error_has_collapsed_if_it_is_half_above_the_second_lowest(error: float, baseline: float | None) -> None:
-    earlier = [Score(Metric.ERROR, each) for each in (0.0, 2.0, 2.5)]
-    assert fell_from(Score(Metric.ERROR, error), earlier, chance=0.0) == baseline
+@pytest.mark.parametrize(("accuracy", "used"), [(0.6, 4), (0.8, 3)])
+async def test_holdbacks_restore_the_previous_release_unless_it_has_collapsed(
+    unguarded: Fleet, accuracy: float, used: int
+) -> None:
+    world = unguarded.world
+    await release_after_a_collapsed_one(unguarded, accuracy)
+    world.coordinator.fleet.update_devices("g0", devices(5, held_back=5)[0])
+    await world.pass_time(round(1000 * world.coordinator.context.config.release.seconds) + 31_000)
+    assert named(world) == [used]
+
+
+async def test_a_rollback_may_lead_to_a_release_that_later_ones_have_far_outgrown(fleet: Fleet) -> None:
+    await score(fleet, 0.4, 0.5, 0.9)
+    assert (await fleet.world.ask(Command.RELEASE_ROLLBACK)).error == ""
+    assert named(fleet.world) == [2]
+
+
+@pytest.mark.parametrize(("error", "collapsed"), [(2.9, False), (3.1, True)])
+def test_an_error_has_collapsed_if_it_is_half_above_the_second_lowest(error: float, collapsed: bool) -> None:
+    earlier = [{"holdout_error": each} for each in (0.0, 2.0, 2.5)]
+    assert collapse({"holdout_error": error}, earlier, chance=0.0, monitor=None).endswith("down from 2") == collapsed
 
 
 @pytest.mark.parametrize(("noise", "counts"), [(0.03, True), (0.1, False)])
@@ -94,6 +136,12 @@ def test_a_score_counts_only_if_dp_noise_cannot_explain_a_large_fall(noise: floa
     assert (held_out_score({"holdout_recall": 0.5, NOISE: noise}, Metric.RECALL) is not None) == counts
 
 
-def test_one_false_high_score_does_not_block_a_low_accuracy_on_many_classes() -> None:
-    earlier = [Score(Metric.ACCURACY, each) for each in (1.0, 0.14)]
-    assert fell_from(Score(Metric.ACCURACY, 0.15), earlier, chance=0.01) is None
+@pytest.mark.parametrize(
+    ("accuracy", "chance", "collapsed"), [(0.15, 0.01, False), (0.54, 0.5, False), (0.51, 0.5, True), (0.15, 0.1, True)]
+)
+@pytest.mark.parametrize("others", [(), (1.0, 0.14)], ids=["first release", "one false high score"])
+def test_a_low_accuracy_has_collapsed_only_if_it_is_that_of_guessing(
+    accuracy: float, chance: float, collapsed: bool, others: tuple[float, ...]
+) -> None:
+    earlier = [{"holdout_accuracy": each} for each in others]
+    assert bool(collapse({"holdout_accuracy": accuracy}, earlier, chance=chance, monitor=None)) == collapsed

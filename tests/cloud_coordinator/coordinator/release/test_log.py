@@ -207,6 +207,8 @@ def test_summed_scores_roll_back_a_significantly_worse_release(
     judged = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3)
     assert [each.version for each in judged.named] == [used]
     assert not judged.to_compare
+    kept = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3, obstacle="version 1 is untrained")
+    assert [each.version for each in kept.named] == [2]
 
 
 async def test_on_demand_coordinator_stays_busy_until_canary_is_evaluated(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named
-from tests.cloud_coordinator.coordinator.training.test_guard import rounds
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 
 @pytest.fixture
@@ -45,7 +45,9 @@ def test_a_built_in_model_is_untrained_until_its_weights_change(name: str) -> No
     model = zoo.load(name)
     assert is_untrained(model.data, model.card)
     file = bytearray(model.data)
-    write_weights(file, model.card.table, read_weights(file, model.card.table) + np.float32(1e-4))
+    weights = read_weights(file, model.card.table)
+    step = np.random.default_rng(1).normal(0, 1e-4, weights.size).astype(np.float32)
+    write_weights(file, model.card.table, weights + step)
     assert not is_untrained(bytes(file), model.card)
 
 
@@ -60,10 +62,12 @@ def test_a_pytorch_layer_is_untrained_while_it_fills_its_initial_range(step: flo
     assert is_untrained(file, card) == untrained
 
 
-@pytest.mark.parametrize(("bias", "untrained"), [(0.0, True), (0.01, False)])
-def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_zero(bias: float, untrained: bool) -> None:
+@pytest.mark.parametrize(("first", "last", "untrained"), [(0.0, 0.0, True), (0.1, 0.1, True), (0.1, 0.11, False)])
+def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_constant(
+    first: float, last: float, untrained: bool
+) -> None:
     kernel = np.random.default_rng(1).normal(size=(64, 10)).astype(np.float32)
-    tensors = {"0000.float32": kernel, "0001.float32": np.full(10, bias, np.float32)}
+    tensors = {"0000.float32": kernel, "0001.float32": np.linspace(first, last, 10, dtype=np.float32)}
     assert is_untrained(*build_from_tensors(tensors, name="client", classes=10)) == untrained
 
 
@@ -81,6 +85,15 @@ async def test_a_version_that_still_guesses_is_not_the_first_release(world: Worl
     await rounds(world, north, 3)
     assert named(world) == []
     assert "`fleetfed release promote 3`" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+
+
+@pytest.mark.parametrize(("accuracy", "released"), [(0.21, []), (0.6, [2])])
+async def test_a_published_model_is_not_released_if_it_guesses_on_the_validation_set(
+    world: World, tmp_path: Path, accuracy: float, released: list[int]
+) -> None:
+    judged_by(world, ScriptedEvaluator(accuracy))
+    await world.publish(write_model(tmp_path / "other", seed=2))
+    assert named(world) == released
 
 
 async def test_random_weights_must_be_named_again_after_a_later_release(world: World, north: ScriptedGateway) -> None:

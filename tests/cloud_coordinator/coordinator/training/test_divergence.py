@@ -146,6 +146,27 @@ def test_noisy_accuracy_needs_consecutive_low_scores_for_divergence() -> None:
     assert play([*swinging, *[0.2] * LOW]).divergence
 
 
+@pytest.mark.parametrize(
+    ("before", "after"), [([0.1, 0.96], 0.09), ([0.1, 0.5, 0.7, 0.8], 0.45)], ids=["to chance", "while rising"]
+)
+def test_a_fall_that_lasts_is_divergence_in_a_short_run(before: list[float], after: float) -> None:
+    assert not play([*before, *[after] * (LOW - 1), before[-1]], examples=40, devices=2).divergence
+    verdict = play([*before, *[after] * LOW], examples=40, devices=2)
+    assert "has not recovered" in verdict.divergence
+    assert verdict.standing.sound[0] == len(before)
+
+
+def test_a_return_from_two_lucky_scores_is_not_divergence_in_a_run_that_swings() -> None:
+    """The end of an honest run in `bench.learning.swings`."""
+    scores = [0.48, 0.54, 0.64, 0.52, 0.67, 0.47, 0.61, 0.37, 0.79, 0.78, 0.51, 0.54, 0.38, 0.54, 0.61]
+    assert not play([0.4, 0.34, 0.17, *scores], examples=140, devices=7).divergence
+
+
+@pytest.mark.parametrize(("honest", "chance"), [(0.4, 0.1), (0.55, 0.5)])
+def test_one_false_high_score_is_not_the_start_of_a_fall(honest: float, chance: float) -> None:
+    assert not play([honest, 1.0, *[honest] * 10], chance=chance).divergence
+
+
 def test_drop_to_majority_class_accuracy_is_flagged_as_divergence() -> None:
     """Always naming a class that nine of ten examples have is worth 0.9 and nothing."""
     assert play([0.99] * 6 + [0.9], examples=10_000, chance=0.9).divergence

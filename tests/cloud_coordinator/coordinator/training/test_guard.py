@@ -204,11 +204,10 @@ async def test_regression_model_divergence_is_detected_by_loss(
     errors = judged_by(world, ScriptedEvaluator(9.0, 1.0, 8.0, 0.5, 9.0, 9.0))
     assert (await world.publish(path)).error == ""
     await rounds(world, north, 4, target=0.4)
-    good = world.manifest()
-    assert good.metrics["error"] == 9.0
+    assert world.manifest().metrics["error"] == 9.0
     errors.loss = 5.1
     await rounds(world, north, 1)
-    assert world.manifest() == good
+    assert world.manifest().metrics["error"] == 0.5, "the last good version is restored"
     assert "the loss on the validation set is 5.1, but it had never exceeded 0.5" in await waiting_for(world)
 
 

@@ -16,12 +16,13 @@ from fleetfed.cloud_coordinator.coordinator.training.guard import GuardState
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.modes.rounds import secure_settings
 from tests.cloud_coordinator.coordinator.training.test_divergence import VALIDATION
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, waiting_for
 
-PRIVATE = {
+PRIVATE: dict[str, Any] = {
     "aggregation": {"mode": "plain", "weight_cap": 1},
     "privacy": {"noise_multiplier": 20.0, "participations": 30},
 }
@@ -49,12 +50,14 @@ async def play(world: World, sites: list[ScriptedGateway], *, culprit: str = "",
     return world.manifest().version > before
 
 
-async def trained(world: World, *sizes: int, **settings: Any) -> list[ScriptedGateway]:
+async def trained(
+    world: World, *sizes: int, metric: Metric = Metric.ACCURACY, **settings: Any
+) -> list[ScriptedGateway]:
     """Return sites of these sizes after 20 good versions, the last three of which are really played."""
     sites = [ScriptedGateway(world.fleet, f"g{i}", [f"d{i}-{j}" for j in range(n)]) for i, n in enumerate(sizes)]
     await world.join(*sites)
     with world.store.transaction():
-        world.coordinator.guard.keep(GuardState(course=Course(versions=17, best=0.9)))
+        world.coordinator.guard.keep(GuardState(course=Course(versions=17, best=0.9, metric=metric)))
     assert (await world.ask(Command.ROUND_START, **settings)).error == ""
     assert [await play(world, sites) for _ in range(3)] == [True] * 3
     return sites
@@ -83,13 +86,30 @@ def course_of(accuracies: list[float]) -> Course:
     ],
 )
 def test_a_version_is_ruined_if_it_is_far_below_the_best(before: list[float], accuracy: float, ruined: bool) -> None:
-    assert course_of(before).is_ruined(accuracy) == ruined
+    assert course_of(before).is_ruined(accuracy, 1000) == ruined
+
+
+def test_a_gap_within_the_sampling_error_of_a_small_validation_set_ruins_no_version() -> None:
+    course = course_of([0.9] * 20)
+    assert not course.is_ruined(0.8, 100)
+    assert course.is_ruined(0.75, 100)
+
+
+@pytest.mark.parametrize(("accuracy", "f1", "published"), [(0.82, 0.9, True), (0.9, 0.82, False)])
+async def test_the_monitor_decides_whether_a_version_is_ruined(
+    world: World, monkeypatch: pytest.MonkeyPatch, accuracy: float, f1: float, published: bool
+) -> None:
+    metrics = {"accuracy": 0.9, "f1": 0.9, "loss": 0.5}
+    monkeypatch.setattr(ScriptedEvaluator, "evaluate", lambda *_: dict(metrics))
+    sites = await trained(world, 4, metric=Metric.F1, monitor="f1")
+    metrics.update(accuracy=accuracy, f1=f1)
+    assert await play(world, sites) == published
 
 
 @pytest.mark.parametrize("series", VALIDATION)
 def test_normal_non_iid_training_ruins_no_version(series: str) -> None:
     accuracies = [int(percent) / 100 for percent in series.split()]
-    assert not any(course_of(accuracies[:count]).is_ruined(each) for count, each in enumerate(accuracies))
+    assert not any(course_of(accuracies[:count]).is_ruined(each, 359) for count, each in enumerate(accuracies))
 
 
 @pytest.mark.parametrize(("sizes", "accuracy"), [((4,), 0.8), ((4,), 0.1), ((4, 4), 0.8)])
