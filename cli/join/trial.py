@@ -16,7 +16,6 @@ from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.unit import render_trial
-from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.wire.tasks import DEFAULT
 
 SECONDS: Final = 600
@@ -47,11 +46,6 @@ def without_systemd(device: LocalService) -> Outcome:
     """Run the trial as the account that owns the device's directory. Like the device itself, it has no sandbox."""
     if os.geteuid():
         return _run(device, dict(os.environ))
-    if other_owner(device.directory) is None:
-        return Outcome(
-            note="no trial step was run, because the device would run as root. Give "
-            f"{device.directory.parent} to another account with `chown -R`, and join again as that account"
-        )
     # Root's environment may hold secrets.
     environment = {name: os.environ[name] for name in _INHERITED if name in os.environ}
     environment["HOME"] = str(device.directory)
@@ -62,6 +56,12 @@ def without_systemd(device: LocalService) -> Outcome:
 
 
 def _run(device: LocalService, environment: dict[str, str]) -> Outcome:
+    # An earlier check of the directory's owner would not do: that owner could move the directory away for a moment.
+    if not os.geteuid():
+        return Outcome(
+            note="no trial step was run, because the device would run as root. Give "
+            f"{device.directory.parent} to another account with `chown -R`, and join again as that account"
+        )
     try:
         done = subprocess.run(
             _command(device),

@@ -3,13 +3,16 @@
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
 
+from fleetfed.cli.join import trial
 from fleetfed.cli.join.owner import as_owner
+from fleetfed.cli.join.services import LocalService
 from fleetfed.shared.errors import StorageError
 
 pytestmark = [
@@ -66,3 +69,19 @@ def test_root_runs_the_trial_as_the_directorys_owner_without_its_environment(
     monkeypatch.setenv("SECRET", "leaked")
     (device,) = hub.run(f"join {hub.invite()} --dir {theirs}", code=1)["services"]
     assert device["problem"] == str(NOBODY)
+
+
+def test_root_runs_no_trial_if_the_owner_has_moved_the_directory_away(
+    theirs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def move_first(directory: Path, work: Callable[[], Any], **options: Any) -> Any:
+        directory.rename(theirs / "moved")
+        return as_owner(directory, work, **options)
+
+    # In a directory such as /tmp, an account can rename what it owns.
+    os.chown(theirs, 0, 0)
+    (theirs / "device").mkdir()
+    os.chown(theirs / "device", NOBODY, NOBODY)
+    monkeypatch.setattr(trial, "as_owner", move_first)
+    outcome = trial.without_systemd(LocalService("device", theirs / "device"))
+    assert (outcome.checks, "would run as root" in outcome.note) == ({}, True)
