@@ -15,7 +15,9 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
+    ReleaseRecord,
     ReleaseStage,
+    Verdict,
     as_canary,
     blocked,
     candidate,
@@ -57,6 +59,8 @@ class ReleaseObserver(Observer):
         self._config = self.context.config.release
         self._started = self.context.clock()
         self._prepared: tuple[Release, Score | None] | None = None
+        # By the time of the last decision. Finding an obstacle may unpack a model, which is too slow for each status.
+        self._obstacles: dict[int, str] = {}
 
     def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
         """Compare a new release with the one before it.
@@ -148,6 +152,41 @@ class ReleaseObserver(Observer):
         return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock(), obstacle=obstacle)
 
     def warnings(self) -> Iterable[str]:
+        """Return warnings about a release that should be rolled back, and about versions that are not released."""
+        found = self._blocked()
+        # After a rollback of the software, a card may be unreadable. The status must then still work.
+        with suppress(ConfigError, StorageError):
+            found.append(self._not_rolled_back())
+        return [each for each in found if each]
+
+    def _not_rolled_back(self) -> str:
+        """Return a warning if the active release is worse on devices, but the previous one must not be used again."""
+        log = self.registry.releases
+        active, previous = log.last(ReleaseStage.ACTIVE), log.last(ReleaseStage.REPLACED)
+        if active is None or previous is None or not self._is_worse_on_devices(active):
+            return ""
+        if log.decided not in self._obstacles:
+            self._obstacles = {log.decided: self.registry.rollback_obstacle(self.machine.run.config.monitor)}
+        obstacle = self._obstacles[log.decided]
+        if not obstacle:
+            return ""
+        return (
+            f"release {active.release.version} is worse on devices, but was not rolled back, because {obstacle}. "
+            "Choose a version from `fleetfed model list`. To release the previous one anyway, run "
+            f"`{self.registry.promote_command(previous.release.version)}`"
+        )
+
+    def _is_worse_on_devices(self, record: ReleaseRecord) -> bool:
+        if record.judged and Verdict.of(record.release, self.fleet.lists.values()).is_worse:
+            return True
+        if record.comparison is None:
+            return False
+        version = self.context.store.version(record.release.version)
+        if version is None:
+            return False
+        return sure_gain(record.comparison, self.registry.versions.card(version).metric) < -self._config.tolerance
+
+    def _blocked(self) -> list[str]:
         """Return a warning if the model has collapsed, or if scores have blocked releases for several rounds."""
         registry, recent = self.registry, self.registry.versions.recent
         monitor = self.machine.run.config.monitor

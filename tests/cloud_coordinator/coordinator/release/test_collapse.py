@@ -119,6 +119,18 @@ async def test_holdbacks_restore_the_previous_release_unless_it_has_collapsed(
     assert named(world) == [used]
 
 
+async def test_a_refused_rollback_is_a_warning_until_an_operator_releases_a_version(unguarded: Fleet) -> None:
+    world = unguarded.world
+    await release_after_a_collapsed_one(unguarded, 0.6)
+    world.coordinator.fleet.update_devices("g0", devices(5, held_back=5)[0])
+    assert "not rolled back" not in await unguarded.warnings()
+    await world.pass_time(round(1000 * world.coordinator.context.config.release.seconds) + 31_000)
+    assert "release 4 is worse on devices, but was not rolled back" in await unguarded.warnings()
+    assert "`fleetfed release promote 3`" in await unguarded.warnings()
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
+    assert "not rolled back" not in await unguarded.warnings()
+
+
 async def test_a_rollback_may_lead_to_a_release_that_later_ones_have_far_outgrown(fleet: Fleet) -> None:
     await score(fleet, 0.4, 0.5, 0.9)
     assert (await fleet.world.ask(Command.RELEASE_ROLLBACK)).error == ""
