@@ -82,7 +82,9 @@ def _join(options: argparse.Namespace) -> int:
     if options.request:
         return _report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
-        return _try_and_run(installations)
+        # A container joins again at every start, and a trial would keep its device offline each time.
+        changed = [each for each, change in zip(installations, changes, strict=True) if change]
+        return _try_and_run(changed, services)
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
@@ -126,12 +128,12 @@ def _start(
     return outcomes, changed
 
 
-def _try_and_run(installations: list[Installation]) -> int:
+def _try_and_run(changed: list[Installation], services: Sequence[LocalService]) -> int:
     """Run the services in the foreground. A device starts even after a failed trial, to report to the operator."""
     # As a container's first process, this one would ignore the signal.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        outcomes = [_try_unstarted(each) for each in installations]
+        outcomes = [_try_unstarted(each) for each in changed]
     except KeyboardInterrupt:
         return 0
     for outcome in outcomes:
@@ -139,7 +141,7 @@ def _try_and_run(installations: list[Installation]) -> int:
             console.print_lines(f"warning: the device cannot train: {outcome.failure}", file=sys.stderr)
         elif warning := outcome.problem_of(Check.DATA) or outcome.note:
             console.print_lines(f"warning: device: {warning}", file=sys.stderr)
-    return foreground.run([each.service for each in installations])
+    return foreground.run(services)
 
 
 def _try_unstarted(installation: Installation) -> Outcome:

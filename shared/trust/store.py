@@ -63,20 +63,21 @@ class TrustStore:
     """The trust metadata of one process: kept on disk, and installed in its verifier.
 
     Args:
-        path: the state file; made when there is something to keep.
+        path: the state file; made when there is something to keep. ``path.copy`` replaces it if it is corrupt.
         identity: names the pinned root, and a bundle to begin with.
         verifier: receives the verified metadata.
 
     Raises:
         ConfigError: the identity's root is corrupt.
-        UnreadableStateError: the state file is corrupt, closed to this account, or from a newer version.
+        UnreadableStateError: the state file is closed to this account, newer, or corrupt like its copy.
     """
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
         self._path = path
         self._pinned = digest(identity.root)
         self._verifier = verifier
-        self._set = _open(path, identity, self._pinned)
+        self._set = _open_or_restore(path, identity, self._pinned)
+        self._copied: tuple[bytes, int] | None = None
         self._install()
 
     @property
@@ -138,6 +139,11 @@ class TrustStore:
 
     def _save(self, bundle: bytes) -> None:
         kept = _SavedTrust(pinned=self._pinned, root=self._set.root, bundle=bundle)
+        # The copy is written first, so it never has older keys. A new timestamp alone is not worth the flash writes.
+        keys_and_policy = kept.root, self.trust.versions.get("targets", 0) if self.trust else 0
+        if keys_and_policy != self._copied:
+            write_atomic(_copy_of(self._path), codec.encode(kept))
+            self._copied = keys_and_policy
         write_atomic(self._path, codec.encode(kept))
         self._install()
 
@@ -166,6 +172,27 @@ def _warning(role: str, left: int) -> str:
         else f"expired {-left / DAY:.1f} days ago, so all rounds are rejected"
     )
     return f"{role} {days}; {remedy}"
+
+
+def _copy_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}.copy")
+
+
+def _open_or_restore(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
+    """Open the state file. If it is corrupt, restore it from its copy, so that nobody has to visit the machine."""
+    try:
+        return _open(path, identity, pinned)
+    except UnreadableStateError as error:
+        copy = _copy_of(path)
+        if error.unknown or isinstance(error.__cause__, OSError) or not copy.exists():
+            raise
+        try:
+            trust = _open(copy, identity, pinned)
+        except UnreadableStateError:
+            raise error from None
+    _log.warning("%s is corrupt, and is restored from its copy", path)
+    write_atomic(path, copy.read_bytes())
+    return trust
 
 
 def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:

@@ -59,7 +59,6 @@ ROUNDS = {
 FLEET: dict[str, Any] = {"devices": 3, "cohort": 3, "rounds": ROUNDS}
 KEPT_BY_OPERATORS = {
     "ledger": "new identity",
-    "trust.bin": "Delete it",
     "coordinator.db": "fleetfed coordinator restore",
 }
 """The only files of a running fleet whose content cannot be had again, each with its remedy."""

@@ -191,3 +191,5 @@ def test_join_with_run_reports_the_trial_and_starts_the_device_anyway(hub: Joine
     command = [sys.executable, "-P", "-c", script, "join", hub.invite(), "--dir", "d", "--data", "exmples.npz", "--run"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, "exmples.npz" in done.stderr) == (77, True)
+    again = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (again.returncode, "exmples.npz" in again.stderr) == (77, False)

@@ -246,6 +246,22 @@ def test_state_file_with_an_unknown_field_is_an_error_and_stays(tmp_path: Path) 
     assert path.read_bytes() == newer
 
 
+def test_corrupt_state_file_is_restored_from_its_copy_with_the_latest_keys(tmp_path: Path) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    identity, old = member(owners, "d-1"), owners.bundle()
+    store, _ = opened(path, identity)
+    store.take(old, now=NOW)
+    owners.timestamp_key = key("replacement")
+    owners.root_()
+    store.take(owners.bundle(), now=NOW)
+    intact = path.read_bytes()
+    path.write_bytes(b"rubbish")
+    store, _ = opened(path, identity)
+    assert path.read_bytes() == intact
+    with pytest.raises(RemoteProtocolError):
+        store.take(old, now=NOW)
+
+
 def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_the_bundle(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
@@ -254,7 +270,8 @@ def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_
     opened(path, identity)[0].take(owners.bundle(), now=NOW)
     saved = _read(path)
     assert saved is not None
-    path.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
+    for each in (path, path.with_name("t.copy")):
+        each.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
     with pytest.raises(UnreadableStateError, match="is corrupt"):
         opened(path, identity)
     path.write_bytes(codec.encode(replace(saved, bundle=codec.encode({"format": 1}))))
