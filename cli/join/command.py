@@ -351,6 +351,10 @@ def _describe(service: LocalService, outcome: Outcome) -> str:
         return f"cannot train: {outcome.failure}"
     if problem := outcome.problem_of(Check.HEALTH):
         return f"connected, but {problem}" if Check.CONNECTION in outcome.checks else problem
-    if Check.CONNECTION in outcome.checks or Check.HEALTH in outcome.checks:
+    if Check.CONNECTION in outcome.checks:
         return "connected"
-    return f"installed in {service.directory}. Add --run to start it"
+    if Check.HEALTH not in outcome.checks:
+        return f"installed in {service.directory}. Add --run to start it. If it is running, restart it to apply changes"
+    if service.name != "device":
+        return "connected"
+    return "connected, but not ready to train" if outcome.note else "connected and ready to train"

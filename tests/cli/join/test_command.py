@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
 
+from fleetfed.cli.join.command import main
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import config as device_config
@@ -182,6 +183,19 @@ def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
     write_status("d/device/state/tasks/b")
     write_status("d/device/state/tasks/left", not_ready_reason="stopped")
     assert hub.run("join --check --dir d")["services"][0]["warning"] == "a.npz is missing"
+
+
+def test_join_asks_for_a_restart_and_check_says_whether_the_device_can_train(
+    hub: JoinedHub, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([hub.invite(), "--dir", "d", "--data", "a.npz"]) == 0
+    assert "If it is running, restart it" in capsys.readouterr().out
+    status = Path("d/device/state/status.json")
+    status.parent.mkdir(exist_ok=True)
+    for cause, words in [("", "connected and ready to train"), ("no data", "connected, but not ready to train")]:
+        status.write_text(json.dumps({"updated": 1, "not_ready": cause}))
+        assert main(["--check", "--dir", "d"]) == 0
+        assert capsys.readouterr().out.endswith(f": {words}\n")
 
 
 def test_join_with_run_reports_the_trial_and_starts_the_device_anyway(hub: JoinedHub) -> None:
