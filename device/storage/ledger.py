@@ -22,8 +22,9 @@ from fleetfed.shared.wire.fields import Count
 _FORMAT: Final = 1
 _MOST_FLEETS: Final = 64
 _LEDGER_LOST: Final = (
-    "The device cannot take part in rounds without knowing its privacy spending. Issue a new identity with a new id, "
-    "and start with an empty state directory"
+    "The device cannot take part in rounds without knowing its privacy spending. It needs a new identity: run "
+    "`fleetfed revoke ID`, stop the device, delete its state directory, and run `fleetfed join INVITATION --replace` "
+    "with a new invitation from `fleetfed invite device`"
 )
 
 

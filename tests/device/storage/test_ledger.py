@@ -80,7 +80,7 @@ def test_a_corrupt_ledger_stops_the_device_and_is_not_replaced(tmp_path: Path, h
     raw = path.read_bytes()
     path.write_bytes({"flipped": raw[:9] + bytes([raw[9] ^ 1]) + raw[10:], "cut": raw[:-1], "empty": b""}[how])
     before = path.read_bytes()
-    with pytest.raises(StorageError, match=r"privacy ledger is corrupt.*new identity"):
+    with pytest.raises(StorageError, match=r"privacy ledger is corrupt.*revoke ID.*state directory.*--replace"):
         DeviceStore(tmp_path)
     assert path.read_bytes() == before
     path.write_bytes(raw)
