@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
@@ -19,7 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
 
 
@@ -48,7 +49,7 @@ class ReleaseCommands:
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue, and about scores that cannot do what a run asks for."""
         run = self.machine.run.config
-        found = self._other_model() or [overdue(self.registry.releases, self.config, self.versions.latest_number)]
+        found = self._other_model() or [self._overdue()]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
@@ -66,16 +67,35 @@ class ReleaseCommands:
             )
         return [each for each in found if each]
 
+    def _promotable(self) -> int:
+        """Return the version to suggest for a release: the latest, if possible with a score; 0 after a collapse."""
+        monitor = self.machine.run.config.monitor
+        scored = self.registry.latest_scored(monitor)
+        if scored is None:
+            return self.versions.latest_number
+        # After a rollback of the software, the card may be unreadable. The status must then still work.
+        with suppress(ConfigError, StorageError):
+            if self.registry.collapse_of(scored, monitor):
+                return 0
+        return scored.version
+
+    def _overdue(self) -> str:
+        """Return a warning if the release is far behind, unless a collapse explains that."""
+        warning = overdue(self.registry.releases, self.config, self.versions.latest_number)
+        return warning if warning and self._promotable() else ""
+
     def _other_model(self) -> list[str]:
         """Return warnings if the fleet trains a different model than applications use."""
         log, latest = self.registry.releases, self.versions.latest
         if latest is None or log.continues_release(latest):
             return []
-        found = [
-            "applications do not use the model that is being trained. It is released automatically only if it is "
-            "measured to be as good as the active release. To release it now, run "
-            f"`{self.registry.promote_command(latest.version)}`"
-        ]
+        warning = (
+            "applications do not use the model that is being trained. It is released automatically only if a usable "
+            "score shows that it is as good as the active release"
+        )
+        if version := self._promotable():
+            warning += f". To release it now, run `{self.registry.promote_command(version)}`"
+        found = [warning]
         for release in log.named:
             try:
                 self.versions.check_card(release.card, f"version {release.version}")

@@ -39,7 +39,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan, Release
-from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.metric import Metric, Score
 
 _GATHER: Final = 30_000
 """Milliseconds after a start in which the gateways' device lists arrive."""
@@ -122,7 +122,8 @@ class ReleaseObserver(Observer):
             if kept is not None and kept.file is not None:
                 base = made = kept
         log = self.registry.releases.rescored(monitor, self.registry.metrics_of)
-        chosen = candidate(log, self._config, base=base, made=made, last=last, monitor=monitor)
+        caught_up = self.registry.has_caught_up(base, monitor, self._config.tolerance)
+        chosen = candidate(log, self._config, base=base, made=made, last=last, monitor=monitor, caught_up=caught_up)
         return None if chosen is None or self.registry.collapse_of(chosen, monitor) else chosen
 
     def _prefers_latest(self, plan: Plan, reports: Reports) -> bool:
@@ -197,17 +198,21 @@ class ReleaseObserver(Observer):
         scored = next(each for each in recent if each.version == number)
         # A new model may still be guessing, and a version that is not due yet may recover.
         is_due = registry.releases.is_due(number, 1 if self.machine.state is State.FINISHED else self._config.every)
-        collapse = ""
         # After a rollback of the software, the card may be unreadable. The status must then still work.
         with suppress(ConfigError, StorageError):
             collapse = registry.collapse_of(scored, monitor) if is_due else ""
-        if collapse:
-            return [
-                f"releases are blocked: {collapse}. Check the round settings and the devices' data. To release it "
-                f"anyway, run `{promote}`"
-            ]
+            if collapse:
+                return [f"releases are blocked: {collapse}. {self._way_out(monitor)}"]
         log = registry.releases.rescored(scores[0][1].metric, registry.metrics_of)
         return [blocked(log, self._config, scores, promote)]
+
+    def _way_out(self, monitor: Metric | None) -> str:
+        """Return how to recover from a collapse."""
+        advice = "Check the round settings and the devices' data. "
+        if good := self.registry.good_version(monitor):
+            rollback = self.registry.command(f"model rollback {good.version}")
+            advice += f"To train from a good version again, run `{rollback}` while no round is open. "
+        return f"{advice}If the score is misleading, see docs/how-to/releases.md"
 
     def next_deadline(self) -> int | None:
         """Return when the trial period of the latest release ends."""

@@ -10,6 +10,7 @@ Scores that too few sums confirm block only a version that has collapsed (`colla
 
 Only a fleet's first trained model is released without these checks. Publishing or rolling back a model changes what is
 trained. Its versions then need a score comparable with the active release's, or an operator who promotes them.
+A rollback to the active release itself is no such change.
 
 Devices influence releases in two ways. In the round after a release, they score it and the previous one on the same
 held-out examples. If the summed scores are worse, it is rolled back at once (`judge_scores`). Each device also holds
@@ -106,7 +107,8 @@ class ReleaseLog:
         records: The most recent releases.
         held: Whether only operators release versions.
         decided: Time of the last decision, in unix milliseconds.
-        restarted: The last version that an operator published or made by a rollback, or 0.
+        restarted: The last version that an operator published or made by a rollback to another model than the active
+            release, or 0.
     """
 
     records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MOST_ROWS)] = ()
@@ -462,6 +464,7 @@ def candidate(
     made: VersionRecord,
     last: bool,
     monitor: Metric | None = None,
+    caught_up: bool = False,
 ) -> VersionRecord | None:
     """Return the version to release after a round, or None.
 
@@ -472,6 +475,7 @@ def candidate(
         made: The version that it made.
         last: Whether no round follows, so that no later version can be released.
         monitor: The metric that decides, or None for the model's own.
+        caught_up: Whether unconfirmed scores show that ``base`` is as good as the active release, and may decide that.
     """
     # Devices measure a version in the round that starts from it, so without a validation set the latest is unknown.
     validated = (score := Score.of(made.metrics, monitor)) is not None and not score.held_out
@@ -483,7 +487,7 @@ def candidate(
         return None
     score, since = Score.of(chosen.metrics, monitor), chosen.version - 2 * _long_time(config)
     if not log.continues_release(chosen):
-        return chosen if log.is_as_good(score, config.tolerance) else None
+        return chosen if caught_up or log.is_as_good(score, config.tolerance) else None
     return None if log.is_worse(score, config.tolerance, since=since) else chosen
 
 

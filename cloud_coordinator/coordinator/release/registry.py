@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
-from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, large_fall
+from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score, large_fall
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
@@ -20,7 +21,10 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score, worse_by
+
+_SEARCHED: Final = 50
+"""The most versions among which a good one is sought."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -51,7 +55,11 @@ class ModelRegistry:
 
     def promote_command(self, version: int) -> str:
         """Return the command line that releases a version of this task."""
-        return f"fleetfed release promote {version}{f' --task {self.context.task}' if self.context.task else ''}"
+        return self.command(f"release promote {version}")
+
+    def command(self, words: str) -> str:
+        """Return a command line for this task."""
+        return f"fleetfed {words}{f' --task {self.context.task}' if self.context.task else ''}"
 
     def add_version(self, record: VersionRecord, released: ReleaseLog | None = None) -> None:
         """Store a version with its signed manifest; the caller publishes it (`events.ModelStored`).
@@ -71,12 +79,50 @@ class ModelRegistry:
     def add_published(self, record: VersionRecord) -> None:
         """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""
         log = replace(self.releases, restarted=record.version)
+        if record.origin is Origin.ROLLBACK and self._is_released(record):
+            # Training continues from the model that applications use, so its versions are released as usual.
+            log = replace(log, restarted=min(self.releases.restarted, self.released_version))
         is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
         if is_first and not self.has_random_weights(record) and not self._collapse_against(record, (), None):
             log = log.add(
                 self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
             )
         self.add_version(record, log)
+
+    def _is_released(self, record: VersionRecord) -> bool:
+        """Return whether a version is identical to the active release."""
+        used = self.releases.last(ReleaseStage.ACTIVE)
+        if used is None:
+            return False
+        return (used.release.sha256, used.release.card.digest) == (record.sha256, record.card_ref.digest)
+
+    def has_caught_up(self, record: VersionRecord, monitor: Metric | None, tolerance: float) -> bool:
+        """Return whether a version after a rollback is as good as a release that has only an unconfirmed score."""
+        start = self.context.store.version(self.releases.restarted)
+        score = held_out_score(record.metrics, monitor)
+        if start is None or start.origin is not Origin.ROLLBACK or score is None:
+            return False
+        released = held_out_score(self.metrics_of(self.released_version), score.metric)
+        if released is None or released.confirmed:
+            return False
+        return worse_by(released.value, score.value, score.metric) <= tolerance
+
+    def latest_scored(self, monitor: Metric | None) -> VersionRecord | None:
+        """Return the latest version of the model being trained that has a score, or None."""
+        for record in self.versions.recent:
+            if record.version >= self.releases.restarted and Score.of(record.metrics, monitor) is not None:
+                return record
+        return None
+
+    def good_version(self, monitor: Metric | None) -> VersionRecord | None:
+        """Return a kept version to train from after a collapse: the active release, or else the latest good one."""
+        store = self.context.store
+        for record in (store.version(self.released_version), *store.versions(limit=_SEARCHED)):
+            if record is None or record.file is None or record.version < self.releases.restarted:
+                continue
+            if Score.of(record.metrics, monitor) is not None and not self.collapse_of(record, monitor):
+                return record
+        return None
 
     def has_random_weights(self, record: VersionRecord) -> bool:
         """Return whether a version is untrained. The answer is False once its file is no longer kept."""

@@ -28,6 +28,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     MeasuredOn,
     Quality,
     Standing,
+    is_guessing,
     judge,
     loss_explosion,
 )
@@ -59,6 +60,7 @@ _SCHEDULE: Final = frozenset(
         "quorum_minimum",
         "deadline",
         "expires",
+        "stop_at_divergence",
     )
 )
 """Settings that say when rounds run; they cannot harm a model."""
@@ -196,6 +198,9 @@ class DivergenceGuard:
             _log.warning(
                 "round %d: %s. Rounds continue, because stop_at_divergence is off.", number, verdict.divergence
             )
+            if quality.accuracy is not None and is_guessing(quality.accuracy, quality.chance):
+                # Nothing can fall below such a baseline, so a later run with the check would never pause.
+                return Judgment(state=replace(state, latest=used))
             verdict = judge(Standing(), quality)
         before = quality.version == base.version
         if verdict.divergence and before and self._has_new_data(state, standing, quality, used):

@@ -50,11 +50,54 @@ async def test_a_lasting_collapse_is_released_only_if_an_operator_names_it(ungua
     await world.restart()
     assert named(world) == [3]
     assert "down from 0.9. Check the round settings" in await unguarded.warnings()
-    assert "`fleetfed release promote 25`" in await unguarded.warnings()
+    assert "release promote" not in await unguarded.warnings()
     await world.ask(Command.RELEASE_PROMOTE, version=25)
     await world.join(*unguarded.sites)
     await score(unguarded, 0.5)
     assert (named(world), await unguarded.warnings()) == ([26], "")
+
+
+async def run(fleet: Fleet, *scores: float, **settings: object) -> None:
+    assert (await fleet.world.ask(Command.ROUND_START, rounds=len(scores), **settings)).error == ""
+    await score(fleet, *scores)
+
+
+@pytest.fixture
+async def trained(tmp_path: Path) -> AsyncIterator[Fleet]:
+    """A finished run whose version 4 is released."""
+    made = Fleet(tmp_path, 1, rounds=4)
+    await score(made, 0.7, 0.9, 0.9, 0.9)
+    assert (made.world.state(), named(made.world)) == (State.FINISHED, [4])
+    yield made
+    await made.world.close()
+
+
+async def test_the_status_names_a_rollback_after_which_releases_resume(trained: Fleet) -> None:
+    await run(trained, 0.1, 0.1, stop_at_divergence=False)
+    assert "`fleetfed model rollback 4`" in await trained.warnings()
+    assert "release promote" not in await trained.warnings()
+    assert (await trained.world.ask(Command.MODEL_ROLLBACK, version=4)).error == ""
+    assert await trained.warnings() == ""
+    await run(trained, 0.9, 0.85)
+    assert named(trained.world) == [9]
+
+
+async def test_a_rollback_to_an_older_version_is_released_once_it_has_caught_up(trained: Fleet) -> None:
+    assert (await trained.world.ask(Command.MODEL_ROLLBACK, version=1)).error == ""
+    await run(trained, 0.7, 0.8)
+    assert named(trained.world) == [4]
+    assert "`fleetfed release promote 7`" in await trained.warnings(), "version 8 has no score"
+    await run(trained, 0.895)
+    assert (named(trained.world), await trained.warnings()) == ([8], "")
+
+
+async def test_a_model_that_an_unchecked_run_left_guessing_pauses_the_next_run(trained: Fleet) -> None:
+    await run(trained, 0.9, 0.1, 0.1, stop_at_divergence=False, training={"learning_rate": 5.0})
+    await run(trained, 0.1, stop_at_divergence=True, training={"learning_rate": 0.05})
+    assert trained.world.state() is State.PAUSED
+    assert trained.world.coordinator.versions.recent[0].source == 5
+    told = (await trained.world.ask(Command.ROUND_STATUS)).result["waiting_for"]
+    assert "Suspected cause: training.learning_rate = 5.0" in told
 
 
 async def test_releases_do_not_follow_a_slow_decay(unguarded: Fleet) -> None:

@@ -253,7 +253,7 @@ async def test_a_published_model_without_a_comparable_score_waits_for_an_operato
     await world.join(north)
     await rounds(world, north, 2)
     assert named(world) == [1]
-    assert "release promote 4" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    assert "release promote 3" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
     await world.close()
 
 
