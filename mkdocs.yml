@@ -71,6 +71,7 @@ nav:
       - tutorials/simulate.md
       - tutorials/local-fleet.md
       - tutorials/your-model.md
+      - tutorials/deployed-model.md
       - tutorials/vibration.md
       - tutorials/wrist.md
       - tutorials/robots.md
@@ -90,6 +91,7 @@ nav:
           - how-to/workers.md
       - Train:
           - how-to/models.md
+          - how-to/tflite.md
           - how-to/data.md
           - how-to/statistics.md
           - how-to/python.md
@@ -168,6 +170,7 @@ nav:
           - adr/0013-one-mqtt-client-of-our-own.md
           - adr/0014-paho-for-members-aiomqtt-for-operators.md
           - adr/0015-devices-get-deltas-of-signed-messages.md
+          - adr/0016-ordinary-files-are-differentiated-directly.md
 
 # The index of the runbooks links to each.
 not_in_nav: runbooks/*

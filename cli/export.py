@@ -41,6 +41,7 @@ class _Facts(TypedDict, total=False):
         "fleetfed model export --out model.tflite",
         "fleetfed model export --version 12 --out version12.tflite",
         "fleetfed model export --int8 --data examples.npz --out model_int8.tflite",
+        "fleetfed model export --into deployed.tflite --out improved.tflite",
         "fleetfed model export --keras cnn.keras --out trained.keras",
         "fleetfed model export models/cnn.tflite --out small.tflite",
     )
@@ -67,6 +68,12 @@ class _Facts(TypedDict, total=False):
 @click.option(
     "--keras", "source", default="", help="Export a Keras model by loading the trained weights into this Keras source."
 )
+@click.option(
+    "--into",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    metavar="ORIGINAL",
+    help="Export a copy of the ordinary .tflite that the model was imported from, with the trained weights.",
+)
 @click.option("--trainable", is_flag=True, help="Export the fleet's exact trainable file and its card.")
 @control_options
 @output.json_option
@@ -79,6 +86,7 @@ def export(
     int8: bool,
     data: Path | None,
     source: str,
+    into: Path | None,
     trainable: bool,
     config: Path,
     timeout: float,
@@ -91,10 +99,11 @@ def export(
     same directory.
 
     The result is a small inference-only .tflite file. It works with XNNPACK and other delegates, the Coral compiler and
-    TFLite Micro.
+    TFLite Micro. With --into, the result has the original file's operators and input and output scales, so
+    applications and firmware need no change.
     """
-    if int8 + bool(source) + trainable + bool(after) > 1:
-        raise click.UsageError("--int8, --keras, --trainable and --after are mutually exclusive")
+    if int8 + bool(source) + trainable + bool(after) + bool(into) > 1:
+        raise click.UsageError("--int8, --keras, --into, --trainable and --after are mutually exclusive")
     if bool(file) + bool(version) + latest > 1:
         raise click.UsageError("FILE, --version and --latest are mutually exclusive")
     if int8 and data is None:
@@ -107,7 +116,10 @@ def export(
         raise click.UsageError(f"with --keras, --out must end in .keras (got {out.name})")
     trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
     out.parent.mkdir(parents=True, exist_ok=True)
-    written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
+    if into is None:
+        written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
+    else:
+        written = _write_into(into, trained, encoded, out, data)
     facts = {"file": out, **facts, **written}
     if as_json:
         output.print_json(facts)
@@ -141,6 +153,36 @@ async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) 
     if got.latest:
         facts["note"] = f"This is the current release. Use --latest to export version {got.latest}."
     return got.data, got.card, facts
+
+
+def _write_into(path: Path, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _Facts:
+    """Write the original file with the trained weights; return the facts to print."""
+    from fleetfed.models import tflite_source
+    from fleetfed.models.export.compare import Comparison
+    from fleetfed.models.importer.write_back import predict, write_back
+    from fleetfed.shared.model.card import ModelCard
+    from fleetfed.shared.model.interpreter import Model
+    from fleetfed.shared.system.files import write_atomic
+
+    card, original = ModelCard.decode(encoded), tflite_source.read(path)
+    written = write_back(original, trained, card)
+    facts: _Facts = {"bytes": len(written)}
+    if data is not None:
+        comparison = Comparison(data, card)
+        with Model(trained, card) as model:
+            rows = (
+                ("original", original, predict(original, trained, card, comparison.x)),
+                ("trained", trained, model.infer(comparison.x)),
+                ("written back", written, predict(written, trained, card, comparison.x)),
+            )
+        facts["compared"] = []
+        for name, file, outputs in rows:
+            score = comparison.score_outputs(outputs)
+            facts["compared"].append(
+                {"weights": name, "bytes": len(file), "metric": score.metric, "value": score.value}
+            )
+    write_atomic(out, written)
+    return facts
 
 
 def _write(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.keys_trust import finish, key_option, open_owners
+from fleetfed.cli.model_files import imported
 from fleetfed.cli.options import coordinator_optional, key_directory_option, operator_of_fleet, operator_option
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
@@ -89,14 +89,18 @@ def allow_model(
 ) -> int:
     """Allow a new architecture or externally trained weights.
 
-    FILE is a .tflite file with its .card in the same directory. A model file is code that runs on every device, so
-    allow only files that you built yourself.
+    FILE is an ordinary .tflite file, or one with its .card in the same directory. A model file is code that runs on
+    every device, so allow only files that you trust.
 
     The command signs the change with the available keys and lists any keys that still need to sign.
     """
     keyring, owners = open_owners(directory)
     before = owners.next_policy
-    code = _sign(keyring, owners, functools.reduce(with_model, models, before), keys, operator, as_json)
+    after = before
+    for each in models:
+        with imported(each) as source:
+            after = with_model(after, source)
+    code = _sign(keyring, owners, after, keys, operator, as_json)
     if before.other_cards is OtherCards.FIRST and not before.cards and len(models) == 1:
         click.echo(
             "The policy does not list the fleet's first model. Allow that model too if you may want to roll back to "

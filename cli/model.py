@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -12,16 +13,22 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
+from fleetfed.cli.model_files import imported
+from fleetfed.cli.options import combined
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import VersionRow
 from fleetfed.shared.control.tables import to_table
-from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system import console, extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Score
 
+if TYPE_CHECKING:
+    from fleetfed.models.builder import BuiltModel, Findings
+
 _PUBLISH_TIMEOUT = 120.0
+_IMPORT_OPTIONS: Final = ("examples", "last_layers", "classes", "add_classes", "outputs")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
@@ -30,7 +37,7 @@ def model() -> None:
 
 
 def source_options(function: output.F) -> output.F:
-    """Add the options for the task of a Keras model that does not state it itself."""
+    """Add the options for the task of a model that does not state it itself."""
     function = click.option(
         "--task",
         type=click.Choice(["classification", "multi_label", "regression", "reconstruction"]),
@@ -57,6 +64,37 @@ def _target_options(function: output.F) -> output.F:
     )(function)
 
 
+_import_options = combined(
+    click.option(
+        "--examples",
+        type=click.Path(path_type=Path, exists=True),
+        help="For a .tflite: about 64 inputs like its original training data. They restore batch normalization.",
+    ),
+    click.option(
+        "--last-layers",
+        type=click.IntRange(1),
+        metavar="N",
+        help="For a .tflite: train only the last N layers.  [default: all]",
+    ),
+    click.option(
+        "--classes", type=click.IntRange(2), metavar="N", help="For a .tflite: replace the head by one with N classes."
+    ),
+    click.option(
+        "--add-classes",
+        type=click.IntRange(1),
+        metavar="N",
+        help="For a .tflite: append N classes to the head, and keep its weights.",
+    ),
+    click.option(
+        "--output",
+        "outputs",
+        multiple=True,
+        metavar="TENSOR",
+        help="For a .tflite: train up to this output or tensor, by name or number. Repeatable.  [default: all outputs]",
+    ),
+)
+
+
 def _shape(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[int, ...] | None:
     if text is not None and not re.fullmatch(r"[1-9]\d*(,[1-9]\d*){0,4}", text):
         raise click.BadParameter("expected up to five sizes separated by commas, such as 5,4")
@@ -75,6 +113,8 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 @model.command(
     epilog=output.example(
         "fleetfed model build cnn.keras --out models",
+        "fleetfed model build deployed.tflite --examples samples.npz --out models",
+        "fleetfed model build deployed.tflite --classes 3 --last-layers 1 --out models",
         "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
         "fleetfed model build mypackage.nets:wrist --batch 32 --out models",
@@ -98,6 +138,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 @click.option("--class-name", "class_names", multiple=True, help="Name of a class. Repeat for each class, in order.")
 @source_options
 @_target_options
+@_import_options
 @click.option(
     "--frozen",
     type=click.Choice(["float32", "float16", "int8"]),
@@ -127,72 +168,40 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 )
 @output.json_option
 def build(
-    source: str,
-    out: Path,
-    batch: int | None,
-    name: str,
-    class_names: tuple[str, ...],
-    loss: str | None,
-    task: str | None,
-    data: Path | None,
-    target_shape: tuple[int, ...] | None,
-    targets: Path | None,
-    frozen: str | None,
-    clip: bool,
-    input_range: tuple[float, float] | None,
-    input_unit: str,
-    columns: str,
-    standardize: Path | None,
-    seed: int,
-    as_json: bool,
+    source: str, out: Path, data: Path | None, targets: Path | None, seed: int, as_json: bool, **options: Any
 ) -> None:
     """Build a trainable .tflite file and its model card.
 
-    SOURCE is a .keras or .h5 file, file.py:function, module:function, or the name of a built-in model (digits,
-    fedkeeper_cnn, fedkeeper_dense, wrist). Built-in models do not need TensorFlow.
+    SOURCE is an ordinary .tflite file, a .keras or .h5 file, file.py:function, module:function, or the name of a
+    built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist). Only Keras models need TensorFlow.
 
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
-    from fleetfed.models import zoo
-    from fleetfed.shared.model.card import ModelCard
-    from fleetfed.shared.system.files import write_atomic
+    from fleetfed.models import tflite_source, zoo
 
-    notes: tuple[str, ...] = ()
+    def tell(line: str) -> None:
+        if not as_json:
+            click.echo(line, err=True)
+
+    options["columns"] = [each.strip() for each in options["columns"].split(",") if options["columns"]]
+    given = {name: value for name, value in options.items() if value}
     if source in zoo.NAMES:
-        describing = (name, class_names, input_range, input_unit, columns)
-        if any((*describing, batch, loss, task, data, target_shape, frozen, clip, standardize)):
+        if given or data:
             raise click.UsageError(f"{source} is a built-in model and accepts only --out, --seed and --json")
-        ready = zoo.load(source, seed)
-        model_file, card_file = out / f"{source}.tflite", out / f"{source}.card"
-        write_atomic(model_file, ready.data)
-        write_atomic(card_file, ready.card.encode())
+        built = zoo.load(source, seed)
+    elif tflite_source.is_tflite(source):
+        built = tflite_source.build(Path(source), y=_read_targets(data, targets), **given)
+        _protect_original(Path(source), out, built)
+        for note in built.notes:
+            tell(f"Note: {note}")
     else:
-        extras.require("model", "tensorflow", purpose="building a model")
+        _require_keras(source, given, purpose="building a model")
         from fleetfed.models import builder
 
-        def tell(line: str) -> None:
-            if not as_json:
-                click.echo(line, err=True)
-
         tell(f"Building {source}; TensorFlow takes a while to start …")
-        given = {"batch": batch, "loss": loss, "task": task, "frozen": frozen}
-        paths = builder.build_to_directory(
-            source,
-            out,
-            **{option: value for option, value in given.items() if value is not None},
-            name=name,
-            class_names=class_names,
-            clip=clip,
-            tell=tell,
-            standardize=standardize,
-            y=_read_targets(data, targets),
-            target_shape=target_shape,
-            input_range=input_range,
-            input_unit=input_unit,
-            columns=[each.strip() for each in columns.split(",") if columns],
-        )
-        model_file, card_file, notes = paths.model, paths.card, paths.notes
-    card = ModelCard.decode(card_file.read_bytes())
+        built = builder.build_from_source(source, y=_read_targets(data, targets), tell=tell, **given)
+    model_file, card, notes = built.save(out), built.card, built.notes
+    card_file = model_file.with_suffix(".card")
     facts: dict[str, object] = {
         "model": model_file,
         "card": card_file,
@@ -215,36 +224,44 @@ def build(
             )
 
 
+def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
+    """Raise `ConfigError` if the result would replace the file that `model export --into` needs later."""
+    target = out / f"{built.card.name}.tflite"
+    if target.exists() and target.samefile(source) and source.read_bytes() != built.data:
+        raise ConfigError(f"the result would overwrite {source}. Choose a different --out or --name")
+
+
+def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
+    from fleetfed.models.formats import reject_other_formats
+
+    reject_other_formats(source)
+    if given.keys() & _IMPORT_OPTIONS:
+        raise click.UsageError(
+            "--examples, --last-layers, --classes, --add-classes and --output apply only to a .tflite file"
+        )
+    extras.require("model", "tensorflow", purpose=purpose)
+
+
 @model.command(
     epilog=output.example(
         "fleetfed model check cnn.keras",
+        "fleetfed model check deployed.tflite",
         "fleetfed model check mymodel.py:net --loss mse",
     )
 )
 @click.argument("source")
 @source_options
 @_target_options
+@_import_options
 @output.json_option
-def check(
-    source: str,
-    loss: str | None,
-    task: str | None,
-    data: Path | None,
-    target_shape: tuple[int, ...] | None,
-    targets: Path | None,
-    as_json: bool,
-) -> int:
-    """Check whether a Keras model can be built, and list what devices do differently.
+def check(source: str, data: Path | None, targets: Path | None, as_json: bool, **options: Any) -> int:
+    """Check whether a model can be built, and list what devices do differently.
 
-    SOURCE has the same format as in `fleetfed model build`. The check takes seconds because it converts nothing. The
-    exit code is 2 if the model cannot be built.
+    SOURCE is a Keras model or an ordinary .tflite file, as in `fleetfed model build`. The check takes seconds, and
+    writes nothing. The exit code is 2 if the model cannot be built.
     """
-    extras.require("model", "tensorflow", purpose="checking a model")
-    from fleetfed.models import builder
-
-    found = builder.diagnose(
-        source, loss=loss, task=task or "", y=_read_targets(data, targets), target_shape=target_shape
-    )
+    given = {name: value for name, value in options.items() if value}
+    found = _diagnose(source, given, _read_targets(data, targets))
     if as_json:
         output.print_json({"problems": found.problems, "notes": found.notes, **found.facts})
     elif found.problems:
@@ -257,6 +274,18 @@ def check(
             click.echo(f"Note: {note}")
         click.echo("The model can be built. A new device downloads the weights once and then receives small patches.")
     return exits.CONFIG if found.problems else 0
+
+
+def _diagnose(source: str, given: dict[str, Any], y: object) -> Findings:
+    from fleetfed.models import builder, tflite_source
+
+    if not tflite_source.is_tflite(source):
+        _require_keras(source, given, purpose="checking a model")
+        return builder.diagnose(source, y=y, **given)
+    try:
+        return builder.findings_of(tflite_source.build(Path(source), y=y, **given))
+    except builder.CannotBuildError as error:
+        return builder.Findings(problems=error.problems)
 
 
 @model.command(
@@ -320,13 +349,16 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
     """Upload a model file, and publish it as the next version to train.
 
+    An ordinary .tflite file, which has no card, is imported first.
+
     Applications keep their release, unless this is the first trained model. See `fleetfed release promote`.
     """
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
     from fleetfed.sdk.client.models import upload_model
 
-    source, seconds = read_model(file, card or file.with_suffix(".card")), max(timeout, _PUBLISH_TIMEOUT)
-    files = source.file, source.encoded_card, source.patch
+    with nullcontext(file) if card else imported(file) as path:
+        source = read_model(path, card or path.with_suffix(".card"))
+    files, seconds = (source.file, source.encoded_card, source.patch), max(timeout, _PUBLISH_TIMEOUT)
     _show(connected(config, lambda client: upload_model(client, *files, timeout=seconds), timeout=timeout), as_json)
     with suppress(FleetFedError):  # The model is published, so the command must not fail.
         for warning in ask(config, commands.GetStatus(), timeout=timeout).warnings:

@@ -68,8 +68,8 @@ def quickstart(
 ) -> int:
     """Train your own model on your own data in a local fleet.
 
-    MODEL is a .keras file, file.py:function, a .tflite file from `fleetfed model build`, or the name of a built-in
-    model.
+    MODEL is an ordinary .tflite file or one from `fleetfed model build`, a .keras file, file.py:function, or the name
+    of a built-in model.
 
     DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
@@ -96,8 +96,7 @@ def quickstart(
     options["settings"] = {}
     for text in settings:
         add_setting(options["settings"], text)
-    flags = (("loss", loss), ("task", task), *(("class-name", name) for name in class_names))
-    build = tuple(f"--{name}={value}" for name, value in flags if value)
+    build = {"loss": loss, "task": task, "class_names": class_names}
     reading = DataConfig(label=labels[0] if len(labels) == 1 else labels or "label", ignore=ignore)
     again = f"{command_name()} quickstart --keep{'' if directory == _DIRECTORY else f' --dir {directory}'}"
     next_steps = (

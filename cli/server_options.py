@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from fleetfed.cli.model_files import imported
 from fleetfed.cli.options import combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
@@ -67,7 +68,8 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     """
     from fleetfed.sdk.models import as_run
 
-    run = as_run(model)
+    with imported(model) as source:
+        run = as_run(source)
     files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
     if validation is not None:
         suffixes = [each.lower() for each in validation.suffixes if each.lower() in DATA_SUFFIXES]

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
+from fleetfed.cli.model_files import imported
 from fleetfed.cli.options import reject_partitioning
 from fleetfed.cli.round import add_setting
 from fleetfed.shared.system import extras, plugins
@@ -88,7 +89,9 @@ def simulate(
     plugins.search_in(Path())
     datasets.require(data)
     reject_partitioning(data)
-    start = models.as_run(model, seed=seed, data=DataSource(datasets.first_source(data)))
+    first = DataSource(datasets.first_source(data))
+    with imported(model, lambda: models.targets_of(first)) as source:
+        start = models.as_run(source, seed=seed, data=first)
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
     start = replace(start, card=datasets.name_columns(start.card, data, None))

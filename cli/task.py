@@ -8,6 +8,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, control_options, operator_config
+from fleetfed.cli.model_files import imported
 from fleetfed.shared.control import commands
 
 
@@ -40,7 +41,7 @@ def list_(config: Path, timeout: float, as_json: bool) -> None:
 @click.option(
     "--model",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="First model of the task. Its .card file must be in the same directory.",
+    help="First model of the task: an ordinary .tflite file, or one with its .card in the same directory.",
 )
 @control_options
 @output.json_option
@@ -51,7 +52,8 @@ def add(name: str, model: Path | None, config: Path, timeout: float, as_json: bo
     """
     from fleetfed.sdk.fleet import Fleet
 
-    added = Fleet(operator_config(config), timeout=timeout).add_task(name, model)
+    with imported(model) as source:
+        added = Fleet(operator_config(config), timeout=timeout).add_task(name, source)
     if as_json:
         output.print_json({"task": name})
     else:

@@ -1,4 +1,4 @@
-"""Explain what to do with model files that are not Keras models."""
+"""Explain how to convert model files of other frameworks."""
 
 from __future__ import annotations
 
@@ -7,24 +7,22 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 
+_GUIDE: Final = "See docs/how-to/convert.md"
 _TORCH: Final = (
-    "is a PyTorch file. Pass the module itself to `simulate` or `fleetfed.from_torch`. See docs/how-to/pytorch.md"
+    "is a PyTorch file. Load the module, run `litert_torch.convert(module.eval(), (x[:1],)).export('model.tflite')` "
+    f"(pip install litert-torch), and use that file. {_GUIDE}. To keep PyTorch on the devices, pass the module itself "
+    "to `simulate` or `fleetfed.from_torch`"
 )
 _REMEDIES: Final = {
-    ".onnx": "is an ONNX file, which has no training graph. Use the Keras or PyTorch model that it was exported from, "
-    "or write a trainer for ONNX Runtime. See docs/how-to/trainers.md",
+    ".onnx": "is an ONNX file. Convert it with `onnx2tf -i {source} -o converted` (pip install onnx2tf), and use the "
+    f"float32 .tflite file in that directory. {_GUIDE}",
     ".pt": _TORCH,
     ".pth": _TORCH,
     ".pt2": _TORCH,
-    ".tflite": "has no .card file next to it, and an ordinary .tflite cannot be trained. Run `fleetfed model build` on "
-    "the Keras model that it was converted from. See docs/how-to/models.md",
 }
 
 
 def reject_other_formats(source: str) -> None:
-    """Raise `ConfigError` with a remedy if a model's source is a file of another framework or a plain .tflite."""
-    path = Path(source)
-    if path.suffix == ".tflite" and (not path.exists() or path.with_suffix(".card").exists()):
-        return
-    if remedy := _REMEDIES.get(path.suffix.lower()):
-        raise ConfigError(f"{source} {remedy}")
+    """Raise `ConfigError` with the converter's command if a model's source is a file of another framework."""
+    if remedy := _REMEDIES.get(Path(source).suffix.lower()):
+        raise ConfigError(f"{source} {remedy.format(source=source)}")

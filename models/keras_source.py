@@ -6,12 +6,13 @@ import json
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.models.zoo import ZooModel
+from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
@@ -26,7 +27,13 @@ def is_keras_model(source: str) -> bool:
     return source.endswith(_ENDINGS) or ":" in source
 
 
-def build(source: str, *options: str, y: Any = None) -> ZooModel:
+def flags(*, loss: str | None = None, task: str | None = None, class_names: Sequence[str] = ()) -> list[str]:
+    """Return the options of `fleetfed model build` for these arguments."""
+    pairs = [("loss", loss), ("task", task), *(("class-name", each) for each in class_names)]
+    return [f"--{name}={value}" for name, value in pairs if value]
+
+
+def build(source: str, *options: str, y: Any = None) -> BuiltModel:
     """Build a trainable model with the current weights of a Keras model.
 
     Args:
@@ -58,4 +65,4 @@ def build(source: str, *options: str, y: Any = None) -> ZooModel:
         if "error" in said:
             raise ConfigError(said["detail"])
         data, card = Path(said["model"]).read_bytes(), Path(said["card"]).read_bytes()
-    return ZooModel(data=data, card=ModelCard.decode(card), notes=tuple(said.get("notes", ())))
+    return BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(said.get("notes", ())))

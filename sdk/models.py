@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
-from fleetfed.models import keras_source, zoo
+from fleetfed.models import keras_source, tflite_source, zoo
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
@@ -34,14 +34,19 @@ def build(
     input_unit: str = "",
     columns: Sequence[str] = (),
     standardize: Statistics | None = None,
+    examples: Any = None,
+    last_layers: int = 0,
+    classes: int = 0,
+    add_classes: int = 0,
+    outputs: Sequence[str | int] = (),
 ) -> Run:
-    """Build a trainable .tflite from a Keras model, with the options of `fleetfed model build`.
+    """Build a trainable .tflite from a Keras model or an ordinary .tflite, with the options of `fleetfed model build`.
 
     Pass the result to `simulate` or `Fleet.publish`, or write it with `Run.save`. Each note of
     `fleetfed model check` is issued as a warning.
 
     Args:
-        model: A Keras model, the path of a .keras or .h5 file, or ``"file.py:function"``.
+        model: A Keras model, the path of a .tflite, .keras or .h5 file, or ``"file.py:function"``.
         batch: The batch size for training. It is fixed in the file.
         name: The name of the model. Defaults to the Keras model's name.
         class_names: The name of each class, in order.
@@ -56,6 +61,12 @@ def build(
         input_unit: The unit of the inputs, for display.
         columns: The names of the table columns that hold the input, in order.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
+        examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
+            batch normalization.
+        last_layers: For a .tflite: how many layers at the end learn. Defaults to all.
+        classes: For a .tflite: the number of classes of a new head.
+        add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.
+        outputs: For a .tflite: the outputs or tensors to train up to, by name or number. Defaults to all outputs.
 
     Returns:
         The model with its current weights and an empty history.
@@ -66,6 +77,12 @@ def build(
     options = {key: value for key, value in locals().items() if key != "model"}
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
+    if isinstance(model, str | Path) and tflite_source.is_tflite(model):
+        listed = [outputs] if isinstance(outputs, str | int) else outputs
+        return _import(Path(model), **options | {"outputs": list(map(str, listed))})
+    for key in ("examples", "last_layers", "classes", "add_classes", "outputs"):
+        if tflite_source.is_given(options.pop(key)):
+            raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
     # Imported late, since it needs TensorFlow.
     from fleetfed.models import builder
 
@@ -78,6 +95,13 @@ def build(
     return Run(model=built.data, card=built.card)
 
 
+def _import(path: Path, **options: Any) -> Run:
+    built = tflite_source.build(path, **options)
+    if built.notes:
+        warnings.warn("\n- ".join((f"{path.name} was imported:", *built.notes)), stacklevel=4)
+    return Run(model=built.data, card=built.card)
+
+
 def _warn(notes: Sequence[str]) -> None:
     for note in notes:
         warnings.warn(f"devices differ from Keras: {note}", stacklevel=3)
@@ -87,9 +111,9 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
     """Return a run with this model.
 
     Args:
-        model: A Keras model or file, the name of a built-in model, the path of a model file with a card, or a `Run`.
+        model: A Keras model or file, the name of a built-in model, a .tflite file, a file with a card, or a `Run`.
         seed: The random seed for a built-in model's initial weights.
-        data: Examples whose targets a Keras model is built for.
+        data: Examples whose targets the model is built for.
 
     Raises:
         ConfigError: there is no such model, or it cannot be built.
@@ -99,6 +123,8 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
     if isinstance(model, str | Path):
         source, path = str(model), Path(model)
         reject_other_formats(source)
+        if tflite_source.is_ordinary(path):
+            return _import(path, y=targets_of(data))
         if path.suffix in (".tflite", ".safetensors"):
             read = read_model(path, path.with_suffix(".card"))
             return Run(model=read.file, card=read.card)

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
+from fleetfed.models import tflite_source
 from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
 from fleetfed.sdk.comparison.result import Comparison
@@ -286,6 +287,21 @@ class Run:
         path.write_bytes(self.model)
         path.with_suffix(".card").write_bytes(self.card.encode())
         return path
+
+    def to_tflite(self, original: str | Path) -> bytes:
+        """Return the ordinary .tflite that the run started from, with the trained weights.
+
+        Its operators and the scales of its inputs and outputs stay, so applications and firmware need no change.
+
+        Args:
+            original: The path of that file. It is not changed.
+
+        Raises:
+            ConfigError: The model was not imported from this file, or it has a new head.
+        """
+        from fleetfed.models.importer.write_back import write_back
+
+        return write_back(tflite_source.read(Path(original)), self.model, self.card)
 
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.

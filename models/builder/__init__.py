@@ -6,8 +6,9 @@ The build has these stages:
 2. `programs` traces training, inference and evaluation (`trace`), and reports everything that cannot be built. `layout`
    creates the weight table, and `base` finds the frozen start whose outputs devices cache.
 3. `signatures` replays the traces forward and backward with new variables (`replay`, `rules`, `recurrent`, `noise`).
-4. `convert` runs the TFLite converter and finds each weight in the file; `flatfile` and `encoding` rework the file.
+4. `convert` runs the TFLite converter, `flatfile` and `encoding` rework the file, and `sentinels` finds the weights.
 5. `verify` compares the file with Keras, because a successful conversion may still be wrong.
+6. `assembly` completes the card and writes the weights. `fleetfed.models.importer` ends with the same step.
 
 Example::
 
@@ -18,14 +19,14 @@ Example::
 
 from __future__ import annotations
 
+from fleetfed.models.builder.assembly import BuiltModel
 from fleetfed.models.builder.build import (
-    BuiltModel,
     BuiltPaths,
     build,
     build_from_source,
     build_to_directory,
 )
-from fleetfed.models.builder.check import Findings, check, diagnose
+from fleetfed.models.builder.check import Findings, check, diagnose, findings_of
 from fleetfed.models.builder.problems import CannotBuildError, Problem
 
 __all__ = [
@@ -39,4 +40,5 @@ __all__ = [
     "build_to_directory",
     "check",
     "diagnose",
+    "findings_of",
 ]

@@ -6,7 +6,8 @@ import argparse
 import sys
 from pathlib import Path
 
-from fleetfed.models.builder.build import DEFAULT_BATCH, build_to_directory
+from fleetfed.models.builder.assembly import DEFAULT_BATCH
+from fleetfed.models.builder.build import build_to_directory
 from fleetfed.shared.errors import ConfigError
 
 

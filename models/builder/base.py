@@ -14,19 +14,15 @@ from typing import Any, Final
 import numpy as np
 import tensorflow as tf
 
+from fleetfed.models.builder.features import reason_not_to_cache
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import RANDOM, READ, Program
-from fleetfed.shared.model.card import MOST_FEATURES, Task
+from fleetfed.shared.model.card import Task
 
 Tensor = Any
 Operation = Any
 
-_LEAST_WORK: Final = 100_000
-_WORK_PER_FEATURE: Final = 50
-"""Reading an example from the cache takes as long as `_LEAST_WORK` multiplications, or this many for each value."""
-_LEAST_SHARE: Final = 0.25
-"""The part of a forward pass below which a base saves too little for the disk that it takes."""
 _TOLERANCE: Final = 1e-4
 _NOT_CACHED: Final = "runs in every epoch, because"
 
@@ -79,18 +75,12 @@ def find_base(programs: Programs) -> tuple[Base | None, str]:
     obstacle = _describe_randomness(train, [op.outputs[0].name for op in frozen if op.outputs[0].name in random])
     base = _cut(programs, _following(train, set(frozen).__contains__) - learned - random)
     work = _total_work(train.before(base.names))
-    size = f"{4 * base.size:,} bytes per example"
-    if base.size > MOST_FEATURES:
-        reason = f"its outputs take {size}, and the limit is {4 * MOST_FEATURES:,}. End it with a pooling layer"
-    elif work < programs.batch * max(_LEAST_WORK, _WORK_PER_FEATURE * base.size):
-        reason = "it takes no longer than reading its outputs from a cache"
-    elif work < _LEAST_SHARE * _total_work(train):
-        reason = "it is only a small part of the model's work"
-    elif not _depends_only_on_the_example(programs, base):
+    reason = reason_not_to_cache(base.size, work / programs.batch, _total_work(train) / programs.batch)
+    if not reason and not _depends_only_on_the_example(programs, base):
         reason = "its outputs depend on the other examples of a batch, or differ between training and inference"
-    else:
+    if not reason:
         rest = f". The rest of the frozen layers {_NOT_CACHED} {obstacle}" if obstacle else ""
-        return base, f"runs once per example, and devices cache {size}{rest}"
+        return base, f"runs once per example, and devices cache {4 * base.size:,} bytes per example{rest}"
     return None, f"{_NOT_CACHED} {obstacle or reason}"
 
 

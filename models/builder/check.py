@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from fleetfed.models.builder import source as sources
+from fleetfed.models.builder.assembly import BuiltModel
 from fleetfed.models.builder.environment import quiet
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.model.card import TensorKind, metric_of
+from fleetfed.shared.model.card import Input, Output, TensorKind, metric_of
 
 if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
@@ -67,10 +69,29 @@ def _facts(programs: Programs) -> dict[str, Any]:
     from fleetfed.models.builder.base import find_base
 
     verdict = find_base(programs)[1]
-    outputs, sizes = programs.objective.outputs, Counter[bool]()
+    sizes = Counter[bool]()
     for piece in programs.pieces:
         sizes[piece.kind is TensorKind.TRAINED] += math.prod(piece.shape)
     weights = sum(math.prod(weight.shape) for weight in programs.interface.model.weights)
+    return {
+        **_interface_facts(programs.interface.inputs, programs.objective.outputs),
+        "trained": sizes[True],
+        "statistics": sizes[False],
+        "frozen": weights - sizes.total(),
+        **({"frozen_base": verdict} if verdict else {}),
+        "weights_bytes": _FLOAT32 * weights,
+    }
+
+
+def findings_of(built: BuiltModel) -> Findings:
+    """Return the findings on a model that has been built."""
+    card = built.card
+    statistics = sum(card.tensors[each].size for each in card.statistics)
+    sizes = {"trained": card.parameters - statistics, "statistics": statistics, "weights_bytes": card.file_bytes}
+    return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes)
+
+
+def _interface_facts(inputs: Sequence[Input], outputs: Sequence[Output]) -> dict[str, Any]:
     tasks = [
         f"{each.task}, or reconstruction if the data has no target" if each.autoencodes else str(each.task)
         for each in outputs
@@ -83,12 +104,7 @@ def _facts(programs: Programs) -> dict[str, Any]:
         "task": by_output(tasks),
         "loss": by_output([each.loss for each in outputs]),
         "metric": str(metric_of(outputs)),
-        "inputs": {each.name: f"{each.dtype} {each.shape}" for each in programs.interface.inputs},
+        "inputs": {each.name: f"{each.dtype} {each.shape}" for each in inputs},
         "output": by_output([each.shape for each in outputs]),
         "target": by_output([each.target_shape for each in outputs]),
-        "trained": sizes[True],
-        "statistics": sizes[False],
-        "frozen": weights - sizes.total(),
-        **({"frozen_base": verdict} if verdict else {}),
-        "weights_bytes": _FLOAT32 * weights,
     }

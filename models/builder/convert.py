@@ -1,9 +1,4 @@
-"""Convert the signatures and find the weights in the result by the sentinel method.
-
-Every variable is filled with unique random values. After the conversion, each must appear in the file exactly once.
-That gives the offset at which the weight is stored. (With real values, all-zero biases of equal length would share one
-buffer.) The sentinels come from a fixed seed, so the same model gives the same file.
-"""
+"""Run the TFLite converter on the signatures."""
 
 from __future__ import annotations
 
@@ -16,15 +11,12 @@ from numpy.typing import NDArray
 
 from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.flatfile import rework
-from fleetfed.models.builder.layout import Piece
 from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.rejected import named_in
+from fleetfed.models.builder.sentinels import with_sentinels
 from fleetfed.models.builder.signatures import Signatures
-from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.table import FLOAT32, TensorSlot
-
-_TRIES = 4
+from fleetfed.shared.model.table import TensorSlot
 
 
 def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tuple[bytes, tuple[TensorSlot, ...]]:
@@ -42,40 +34,11 @@ def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tupl
         CannotBuildError: the converter rejected the model.
         ConfigError: a weight was not found exactly once.
     """
-    reason = ""
-    for seed in range(_TRIES):
-        sentinels = _sentinels(programs.pieces, seed)
-        data = rework(_run_converter(programs, Signatures(programs, sentinels, clip=clip, base=base)))
-        try:
-            return data, locate(data, [piece.name for piece in programs.pieces], sentinels)
-        except ConfigError as error:
-            # Four random bytes (a bias of one value) may occur twice by chance, so retry with other values.
-            reason = str(error)
-    raise ConfigError(reason)
 
+    def write(sentinels: Sequence[NDArray[np.float32]]) -> bytes:
+        return rework(_run_converter(programs, Signatures(programs, sentinels, clip=clip, base=base)))
 
-def _sentinels(pieces: Sequence[Piece], seed: int) -> list[NDArray[np.float32]]:
-    rng = np.random.default_rng([seed, 0x5E471E1])
-    return [rng.uniform(0.5, 1.0, size=piece.shape).astype(np.float32) for piece in pieces]
-
-
-def locate(data: bytes, names: Sequence[str], values: Sequence[NDArray[np.float32]]) -> tuple[TensorSlot, ...]:
-    """Find weights in a file by their values.
-
-    Raises:
-        ConfigError: a weight is missing or appears more than once.
-    """
-    slots = []
-    for name, value in zip(names, values, strict=True):
-        raw = value.tobytes()
-        offset = data.find(raw)
-        if offset < 0 or data.find(raw, offset + 1) >= 0:
-            found = "more than once" if offset >= 0 else "nowhere"
-            raise ConfigError(
-                f"weight {name} appears {found} in the converted file, so its offset cannot be determined"
-            )
-        slots.append(TensorSlot(name=name, shape=value.shape, dtype=FLOAT32, offset=offset))
-    return tuple(slots)
+    return with_sentinels({piece.name: piece.shape for piece in programs.pieces}, write)
 
 
 def _run_converter(programs: Programs, signatures: Signatures) -> bytes:

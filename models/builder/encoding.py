@@ -18,16 +18,21 @@ _IDENTIFIER = b"TFL3"
 def encode(model: Any) -> bytes:
     """Write a parsed file; the object cannot be written again."""
     builder = _Builder(1 << 16)
-    tables: dict[Any, int] = {}
+    # Subgraphs may share the very same objects.
+    objects: dict[int, Any] = {}
     for graph in model.subgraphs:
         parts = [each.quantization for each in graph.tensors] + [each.builtinOptions for each in graph.operators]
-        _write_once([*graph.tensors, *graph.operators, *filter(None, parts)], tables)
+        for each in (*graph.tensors, *graph.operators, *filter(None, parts)):
+            objects[id(each)] = each
+    _write_once(list(objects.values()))
     builder.Finish(model.Pack(builder), _IDENTIFIER)
     return bytes(builder.Output())
 
 
 def plain(value: Any) -> Any:
     """Return an object of a parsed file as nested tuples, which are equal where the objects are."""
+    if value is None or isinstance(value, int):
+        return value
     if isinstance(value, np.ndarray):
         return value.tobytes()
     if isinstance(value, list):
@@ -57,8 +62,9 @@ class _Builder(flatbuffers.Builder):  # type: ignore[misc]
         return self._vectors[key]
 
 
-def _write_once(objects: Sequence[Any], tables: dict[Any, int]) -> None:
+def _write_once(objects: Sequence[Any]) -> None:
     """Let each object write itself only if no equal one did."""
+    tables: dict[Any, int] = {}
     # All keys first: an object with another way to write itself is no longer equal to one without.
     for each, key in [(each, plain(each)) for each in objects]:
         each.Pack = _packer(each.Pack, key, tables)

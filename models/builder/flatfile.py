@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from copy import copy
 from typing import Any
 
@@ -42,7 +43,7 @@ def rework(data: bytes) -> bytes:
     _join_subgraphs(model)
     _put_first(model, "infer")
     for signature in model.signatureDefs:
-        _protect(model, model.subgraphs[signature.subgraphIndex])
+        protect_views(model, model.subgraphs[signature.subgraphIndex])
     _number_alike(model)
     return encode(model)
 
@@ -56,6 +57,16 @@ def kind_of(model: Any, operator: Any) -> int:
 def content_of(buffer: Any) -> bytes:
     """Return a buffer's bytes; none for an empty one."""
     return b"" if buffer.data is None else np.asarray(buffer.data, np.uint8).tobytes()
+
+
+def needed_operators(operators: Sequence[Any], outputs: Iterable[int], effects: Iterable[Any] = ()) -> list[Any]:
+    """Return, in order, the operators that compute some tensors, and the ``effects`` with those that they need."""
+    wanted, kept, found = set(outputs), {id(each) for each in effects}, []
+    for operator in reversed(operators):
+        if id(operator) in kept or not wanted.isdisjoint(operator.outputs):
+            wanted.update(operator.inputs)
+            found.append(operator)
+    return found[::-1]
 
 
 def _flatten_products(model: Any, graph: Any) -> None:
@@ -105,7 +116,7 @@ def _reshape(model: Any, graph: Any, source: int, target: int, sizes: list[int])
     shape.buffer = len(model.buffers) - 1
     graph.tensors.append(shape)
     operator = schema.OperatorT()
-    operator.opcodeIndex = _code(model, _RESHAPE)
+    operator.opcodeIndex = code_of(model, _RESHAPE)
     operator.inputs = np.array([source, len(graph.tensors) - 1], np.int32)
     operator.outputs = np.array([target], np.int32)
     operator.builtinOptionsType = schema.BuiltinOptions.ReshapeOptions
@@ -114,13 +125,14 @@ def _reshape(model: Any, graph: Any, source: int, target: int, sizes: list[int])
     return operator
 
 
-def _code(model: Any, kind: int) -> int:
+def code_of(model: Any, kind: int) -> int:
     """Return the index of a builtin in the file's list; it is added if no operator has used it."""
     for place, code in enumerate(model.operatorCodes):
         if max(code.builtinCode, code.deprecatedBuiltinCode) == kind:
             return place
     code = schema.OperatorCodeT()
-    code.builtinCode = code.deprecatedBuiltinCode = kind
+    # Readers older than the wide field look into the narrow one.
+    code.builtinCode, code.deprecatedBuiltinCode = kind, min(kind, 127)
     code.version = 1
     model.operatorCodes.append(code)
     return len(model.operatorCodes) - 1
@@ -204,7 +216,7 @@ def _reorder(model: Any, kept: list[int], places: dict[int, int]) -> None:
     model.subgraphs = [model.subgraphs[index] for index in kept]
 
 
-def _protect(model: Any, graph: Any) -> None:
+def protect_views(model: Any, graph: Any) -> None:
     """Keep tflite-runtime 2.14 from overwriting a tensor that is still needed.
 
     A RESHAPE shares its input's memory. An elementwise operation that is the last to read a reshaped tensor writes its

@@ -10,12 +10,11 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.convert import locate
 from fleetfed.models.builder.encoding import encode
 from fleetfed.models.builder.flatfile import content_of, kind_of
+from fleetfed.models.builder.sentinels import locate
 from fleetfed.shared.model.table import TensorSlot
 
-KINDS = ("float32", "float16", "int8")
 _SMALL = 1024
 """Bytes below which packing a constant gains nothing."""
 
@@ -40,7 +39,7 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
     unpack.builtinCode = unpack.deprecatedBuiltinCode = schema.BuiltinOperator.DEQUANTIZE
     unpack.version = 3 if kind == "float16" else 5
     model.operatorCodes.append(unpack)
-    packed: dict[int, Any] = {}
+    packed: dict[tuple[int, ...], Any] = {}
     for graph in model.subgraphs:
         first_values = {
             int(tensor)
@@ -52,11 +51,12 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
             content = content_of(model.buffers[tensor.buffer])
             if tensor.type != schema.TensorType.FLOAT32 or len(content) < _SMALL or index in first_values:
                 continue
-            if tensor.buffer not in packed:
+            key = tensor.buffer, *tensor.shape
+            if key not in packed:
                 values = np.frombuffer(content, np.float32).reshape(tensor.shape)
-                packed[tensor.buffer] = _pack(model, copy.copy(tensor), values, kind)
-            _unpack_into(model, graph, index, packed[tensor.buffer])
-    for buffer in packed:
+                packed[key] = _pack(model, copy.copy(tensor), values, kind)
+            _unpack_into(model, graph, index, packed[key])
+    for buffer, *_ in packed:
         model.buffers[buffer].data = None
     smaller = encode(model)
     return smaller, locate(smaller, [slot.name for slot in slots], weights)

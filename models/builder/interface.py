@@ -10,18 +10,13 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from fleetfed.models.builder.names import feed_names
 from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.shared.model.arrays import identifier
-from fleetfed.shared.model.card import FEATURES, Input
+from fleetfed.shared.model.card import Input
 from fleetfed.shared.model.table import FLOAT32, INT32
 
 Tensor = Any
-
-RESERVED = frozenset(
-    {"y", "w", "mu", "step", "rate", "fresh", "decay", "keep", "take", "live", "clip", "keep2", "take2", "floor"}
-    | {FEATURES}
-)
-"""Names that the signatures of a file give to something else than an input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,13 +116,7 @@ def _problem_of(spec: Any) -> Problem | None:
 def _names(specs: Sequence[Any]) -> list[str]:
     if len(specs) == 1:
         return ["x"]
-    names: list[str] = []
-    for spec in specs:
-        name = identifier(spec.name)
-        if not name[:1].isalpha() or name in RESERVED or name.startswith(("y_", "w_")) or name in names:
-            name = f"input_{name}_{len(names)}"
-        names.append(name)
-    return names
+    return feed_names(spec.name for spec in specs)
 
 
 def output_names(model: keras.Model, outputs: Any) -> list[str]:

@@ -25,9 +25,10 @@ import numpy as np
 from fleetfed.models.builder import custom_loss
 from fleetfed.models.builder.interface import Interface
 from fleetfed.models.builder.masks import find_padding
+from fleetfed.models.builder.names import targets_of
 from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.model.arrays import identifier, output_named
+from fleetfed.shared.model.arrays import identifier
 from fleetfed.shared.model.card import Output, Task
 
 Tensor = Any
@@ -136,7 +137,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
         if head.output.loss == "poisson" and not (head.output.custom_loss or overridden) and _may_be_negative(tensor):
             what = "the loss poisson is NaN for a negative output, which the model's last layer can produce"
             raise _problem(model, what, "end the model with the activation 'exponential' or 'softplus'")
-        y = _targets_of(hints.y, names, name)
+        y = targets_of(hints.y, names, name)
         candidates = list(_candidates(interface, head, options, ending, replace(hints, y=y)))
         if overridden:
             head = candidates[0]
@@ -184,16 +185,6 @@ def _by_output(model: keras.Model, argument: str, given: Any, names: Sequence[st
         return list(given.values() if isinstance(given, Mapping) else given)
     instead = f"give one entry for each output: {', '.join(names)}"
     raise _problem(model, f"the entries of `{argument}` do not match the model's outputs", instead)
-
-
-def _targets_of(y: Any, names: Sequence[str], name: str) -> Any:
-    """Return the example targets of one output: None if unknown, and an empty array if the data has none for it."""
-    if isinstance(y, list | tuple) and len(y) == len(names) > 1:
-        y = dict(zip(names, y, strict=True))
-    if fields := list(y) if isinstance(y, Mapping) else getattr(getattr(y, "dtype", None), "names", None):
-        keys = [key for key in fields if len(names) == 1 == len(fields) or output_named(str(key), names) == name]
-        return np.asarray(y[keys[0]] if keys else [])
-    return None if y is None else np.asarray(y)
 
 
 def _loss_of_ending(interface: Interface, ending: Ending, shape: tuple[int, ...]) -> str:

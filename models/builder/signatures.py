@@ -40,11 +40,9 @@ from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import Program
 from fleetfed.shared.model.card import FEATURES, TensorKind
+from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS
 
 Tensor = Any
-
-_COMMON = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
-_ADAM = ("keep2", "take2", "floor")
 
 
 class Signatures:
@@ -80,7 +78,7 @@ class Signatures:
         """Return every signature as a concrete function, whose name the converter gives to the signature."""
         number = tf.TensorSpec((1,))
         optional = [name for name, wanted in (("live", self._programs.live), ("clip", self._clip)) if wanted]
-        numbers = dict.fromkeys([*_COMMON, *optional], number)
+        numbers = dict.fromkeys([*COMMON_CONSTANTS, *optional], number)
         weights = {f"w{place:03}": _spec(f"w{place:03}", value) for place, value in enumerate(self._theta)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
@@ -96,7 +94,7 @@ class Signatures:
             signature.__name__ = name
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
-        batch, adam = examples(self._programs.batch), dict.fromkeys(_ADAM, number)
+        batch, adam = examples(self._programs.batch), dict.fromkeys(ADAM_CONSTANTS, number)
         functions = [
             function("infer", self._infer, *inputs(None)),
             function("evaluate", self._evaluate, *examples(None)),

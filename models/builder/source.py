@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from fleetfed.models.builder.environment import quiet, require_tensorflow
+from fleetfed.models.builder.names import valid_name
 from fleetfed.models.builder.problems import reason_of
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import plugins
-from fleetfed.shared.wire import limits
 
 _KERAS_DEFAULT = re.compile(r"(sequential|functional|model)(_\d+)?")
 """Names that Keras gives to a model without one."""
@@ -63,11 +63,6 @@ def name_of(source: str, model: Any) -> str:
     if _KERAS_DEFAULT.fullmatch(own) is None:
         return valid_name(own)
     return valid_name(source.rpartition(":")[2] if ":" in source else Path(source).stem)
-
-
-def valid_name(name: str) -> str:
-    """Return a name in the form that cards and topics allow: ``MobileNet_0.25`` becomes ``mobilenet_0_25``."""
-    return re.sub(r"[^a-z0-9_-]+", "_", name.lower())[: limits.MAX_ID]
 
 
 def _load_file(path: Path, compiled: bool) -> Any:

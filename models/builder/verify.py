@@ -23,10 +23,11 @@ from fleetfed.models.builder import reference
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import cut
 from fleetfed.models.builder.programs import Programs
+from fleetfed.models.builder.samples import as_examples, distance, random_targets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
-from fleetfed.shared.model.arrays import join, part_of
-from fleetfed.shared.model.card import ModelCard, Output, Task, TensorKind, target_feeds
+from fleetfed.shared.model.arrays import part_of
+from fleetfed.shared.model.card import ModelCard, TensorKind
 from fleetfed.shared.model.feeds import loss_feeds
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
@@ -39,8 +40,6 @@ TOLERANCE = 1e-3
 """Relative error of a tensor's gradient at which a file is rejected; what is right lies below 1e-5."""
 _LOSS_TOLERANCE = 1e-2
 """Relative error of a batch's loss."""
-_LOSSY = 0.1
-"""Relative error of the output that packed weights may cause; 0.01 is usual for int8."""
 _DRAWS = 3
 _WORSE = 3.0
 """Times the error of TensorFlow's own float32 that a file may be off."""
@@ -66,27 +65,6 @@ def verify(programs: Programs, data: bytes, card: ModelCard) -> None:
         _Verification(programs, data, card).run()
     finally:
         model.set_weights(kept)
-
-
-def verify_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: ModelCard, *, what: str) -> None:
-    """Compare the outputs of two files of one model, of which the second has lost precision.
-
-    Raises:
-        ConfigError: it lost too much.
-    """
-    rng = np.random.default_rng(0)
-    examples = [rng.normal(size=(first_card.batch, *each.shape)).astype(each.dtype) for each in first_card.inputs]
-    x = as_examples(first_card, examples)
-    if (raw := first_card.inputs[0]).std:
-        x = (x * raw.std + raw.mean).astype(x.dtype)
-    with Model(first, first_card) as exact, Model(other, other_card) as packed:
-        found, expected = packed.infer(x), exact.infer(x)
-    error = max(_distance(part_of(found, each.name), part_of(expected, each.name), 0.0) for each in first_card.outputs)
-    if not error < _LOSSY:
-        raise ConfigError(
-            f"model {first_card.name}: {what} changes the output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
-            "the frozen weights in a larger type"
-        )
 
 
 class _Verification:
@@ -258,15 +236,14 @@ class _Verification:
             feeds.append(drawn.astype(each.dtype))
         for padding in (each.padding for each in card.outputs if each.padding):
             feeds[padding.input][::2, -1] = padding.value
-        targets = {each.name: _random_targets(each, batch, rng) for each in target_feeds(card.outputs).values()}
-        return as_examples(card, feeds), join(targets) if targets else np.empty((batch, 0), np.float32)
+        return as_examples(card, feeds), random_targets(card, batch, rng)
 
     def _worst(self, found: Floats, expected: Floats) -> tuple[str, float]:
         """Return the tensor whose gradient is furthest off, and by how much."""
         errors = {"": 0.0}
         floor = _FLOOR * float(np.linalg.norm(expected))
         for slot, part in zip(self._card.tensors, self._card.table.splits(), strict=True):
-            errors[slot.name] = _distance(found[part], expected[part], floor)
+            errors[slot.name] = distance(found[part], expected[part], floor)
         return max(errors.items(), key=lambda item: np.inf if np.isnan(item[1]) else item[1])
 
     def _check(self, what: str, found: Any, expected: Any, limit: float = TOLERANCE) -> None:
@@ -276,7 +253,7 @@ class _Verification:
                 "itself for random inputs. Keep the arguments of logarithms, roots and divisions positive, for example "
                 "with a softplus or an epsilon"
             )
-        error = _distance(np.asarray(found), np.asarray(expected), 0.0)
+        error = distance(np.asarray(found), np.asarray(expected), 0.0)
         # Written so that NaN is rejected.
         if not error < limit:
             raise self._wrong(what, error, limit)
@@ -288,34 +265,5 @@ class _Verification:
         )
 
 
-def _random_targets(output: Output, count: int, rng: np.random.Generator) -> Array:
-    shape = (count, *(output.target_shape or ()))
-    match output.task:
-        case Task.CLASSIFICATION:
-            labels = rng.integers(0, output.classes, shape).astype(np.int32)
-            if output.ignore_class is not None:
-                labels.flat[1::3] = output.ignore_class
-            return labels
-        case Task.MULTI_LABEL:
-            return rng.integers(0, 2, shape).astype(np.float32)
-    # Losses may take logarithms, or read targets as probabilities or class indices.
-    return rng.uniform(0.2, 0.9, shape).astype(np.float32)
-
-
-def as_examples(card: ModelCard, feeds: Sequence[Array]) -> Array:
-    """Return the values of each input as the one array that `Model` takes."""
-    if len(card.inputs) == 1:
-        return feeds[0]
-    x = np.empty(len(feeds[0]), dtype=[(each.name, each.dtype, each.shape) for each in card.inputs])
-    for each, feed in zip(card.inputs, feeds, strict=False):
-        x[each.name] = feed
-    return x
-
-
 def _relative(found: float, expected: float) -> float:
-    return _distance(np.asarray(found), np.asarray(expected), 0.0)
-
-
-def _distance(found: Array, expected: Array, floor: float) -> float:
-    scale = max(float(np.linalg.norm(expected)), floor, 1e-12)
-    return float(np.linalg.norm(found.astype(np.float64) - expected)) / scale
+    return distance(np.asarray(found), np.asarray(expected), 0.0)

@@ -49,9 +49,15 @@ class Comparison:
         """
         card, first = self._card, self._card.inputs[0]
         outputs = predict(file, standardize(self.x, card) if standardized else self.x)
-        main = part_of(outputs, card.output.name)
         if standardized and first.std and card.autoencoder:
+            main = part_of(outputs, card.output.name)
             main[...] = main * first.std + first.mean
+        return self.score_outputs(outputs)
+
+    def score_outputs(self, outputs: Array) -> Score:
+        """Like `score`, for the outputs that a file has returned for `x`."""
+        card = self._card
+        main = part_of(outputs, card.output.name)
         if card.task not in (Task.CUSTOM, Task.NONE):
             return Score(Metric.for_classes(card.classes), float(score_examples(card, outputs, self.x, self._y).mean()))
         self._first = main if self._first is None else self._first
@@ -70,22 +76,24 @@ def predict(file: bytes, x: Array) -> Array:
     details, results = runner.get_output_details(), []
     for example in x:
         parts = {name: example if x.dtype.names is None else example[name] for name in inputs}
-        fed = {name: _quantized(part, inputs[name])[None] for name, part in parts.items()}
+        fed = {name: quantized(part, inputs[name])[None] for name, part in parts.items()}
         results.append(runner(**fed))
-    outputs = {name: _real(np.concatenate([each[name] for each in results]), details[name]) for name in details}
+    outputs = {name: real_values(np.concatenate([each[name] for each in results]), details[name]) for name in details}
     return join(outputs) if len(outputs) > 1 else next(iter(outputs.values()))
 
 
-def _quantized(values: Array, detail: dict[str, Any]) -> Array:
+def quantized(values: Array, detail: dict[str, Any]) -> Array:
+    """Return real values as a tensor with these details of the interpreter stores them."""
     scale, zero = detail["quantization"]
     if not scale:
-        return np.asarray(values)
+        return np.asarray(values, detail["dtype"])
     limits = np.iinfo(detail["dtype"])
     whole: Array = np.clip(np.rint(values / scale) + zero, limits.min, limits.max).astype(detail["dtype"])
     return whole
 
 
-def _real(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
+def real_values(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
+    """Undo `quantized`."""
     scale, zero = detail["quantization"]
     real: NDArray[np.float32] = values.astype(np.float32)
     if scale:

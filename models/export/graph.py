@@ -109,7 +109,7 @@ class Graph:
         return len(self.model.operatorCodes) - 1
 
 
-def parse(data: bytes) -> Any:
+def parse(data: bytes | bytearray) -> Any:
     """Read a .tflite into the schema's objects."""
     return schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
 
@@ -138,21 +138,22 @@ def interpreter_of(data: bytes) -> Any:
 
 def constants(data: bytes) -> tuple[TensorSlot, ...]:
     """Find the float32 constants of a file, in the order of their offsets."""
-    root, start = schema.Model.GetRootAsModel(data, 0), _address(np.frombuffer(data, np.uint8))
+    root, start = schema.Model.GetRootAsModel(data, 0), address_of(np.frombuffer(data, np.uint8))
     found: dict[int, tuple[int, ...]] = {}
     for graph in (root.Subgraphs(index) for index in range(root.SubgraphsLength())):
         for tensor in (graph.Tensors(index) for index in range(graph.TensorsLength())):
             content = root.Buffers(tensor.Buffer())
             if tensor.Type() == schema.TensorType.FLOAT32 and not content.DataIsNone():
                 shape = tuple(map(int, tensor.ShapeAsNumpy())) if tensor.ShapeLength() else (1,)
-                found[_address(content.DataAsNumpy()) - start] = shape
+                found[address_of(content.DataAsNumpy()) - start] = shape
     return tuple(
         TensorSlot(name=f"constant_{number:03}", shape=found[offset], dtype=FLOAT32, offset=offset)
         for number, offset in enumerate(sorted(found))
     )
 
 
-def _address(values: NDArray[np.uint8]) -> int:
+def address_of(values: NDArray[Any]) -> int:
+    """Return where an array begins in memory, which shows the place in a file of which it is a view."""
     return int(values.__array_interface__["data"][0])
 
 

@@ -8,27 +8,18 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass
 from importlib import resources
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.models.builder.assembly import BuiltModel
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import compression
 
 NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "wrist")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ZooModel:
-    """A .tflite and its card, with the builder's notes if it was just built from Keras."""
-
-    data: bytes
-    card: ModelCard
-    notes: tuple[str, ...] = ()
 
 
 def load_card(name: str) -> ModelCard:
@@ -42,7 +33,7 @@ def load_card(name: str) -> ModelCard:
     return ModelCard.decode(_read(f"{name}.card"))
 
 
-def load(name: str, seed: int = 0) -> ZooModel:
+def load(name: str, seed: int = 0) -> BuiltModel:
     """Return a built-in model with fresh weights.
 
     Args:
@@ -58,7 +49,7 @@ def load(name: str, seed: int = 0) -> ZooModel:
     else:
         data = bytearray(compression.decompress(_read(f"{name}.tflite.zst"), size=card.file_bytes))
     write_weights(data, card.table, initial_weights(card, seed))
-    return ZooModel(data=bytes(data), card=card)
+    return BuiltModel(data=bytes(data), card=card)
 
 
 def initial_weights(card: ModelCard, seed: int) -> NDArray[np.float32]:

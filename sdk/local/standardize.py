@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.models import keras_source
-from fleetfed.models.zoo import ZooModel
+from fleetfed.models.builder import BuiltModel
 from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.statistics import Statistics
@@ -36,7 +36,7 @@ def needed(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
     return found if largest > _LARGE or 0 < largest < _SMALL else None
 
 
-def build(source: str, options: Sequence[str], found: Statistics, y: object = None) -> ZooModel:
+def build(source: str, options: Sequence[str], found: Statistics, y: object = None) -> BuiltModel:
     """Build like `keras_source.build`, with an input that is standardized with these statistics."""
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
         json.dump({"mean": found.mean.tolist(), "variance": found.variance.tolist()}, file)

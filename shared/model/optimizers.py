@@ -34,6 +34,10 @@ MOMENTUM: Final = 0.9
 """Momentum of every moving statistic: ``moving <- moving * 0.9 + batch * 0.1``, whatever its Keras layer says. A device
 takes few steps in a round, and `estimate_statistic` then removes the rest of the initial value."""
 
+COMMON_CONSTANTS: Final = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
+ADAM_CONSTANTS: Final = ("keep2", "take2", "floor")
+"""The numbers that both training signatures take, and those that only Adam's takes. See `step_constants`."""
+
 _NADAM_DECAY: Final = 0.96
 # Nadam's momentum grows toward beta1. The product of what it lacks, over all steps so far; constant from the last on.
 _LACK: Final = tuple(accumulate((1 - 0.5 * _NADAM_DECAY**t for t in range(1, 1000)), operator.mul, initial=1.0))

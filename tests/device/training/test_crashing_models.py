@@ -12,12 +12,13 @@ from fleetfed_testing.small_models import manifest_of
 from fleetfed.device import config, worker
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.models import zoo
+from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Optimizer, Release, Training
 
 BAD = crashing(MODEL)
 
 
-def publish(site: Site, model: zoo.ZooModel, version: int) -> None:
+def publish(site: Site, model: BuiltModel, version: int) -> None:
     site.manifest, site.blobs = manifest_of(model.data, model.card, version=version, sha256=digest(model.data))
     site.publish_model()
 

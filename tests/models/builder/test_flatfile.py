@@ -60,15 +60,15 @@ def test_tensor_at_risk_of_in_place_overwrite_becomes_a_graph_output():
         operator.opcodeIndex, operator.inputs, operator.outputs = code, np.array(inputs), np.array([output])
         graph.operators.append(operator)
     graph.outputs = [4, 5]
-    flatfile._protect(model, graph)
+    flatfile.protect_views(model, graph)
     assert graph.outputs == [4, 5, 0]
     # Instead of the second view, the sum reads the tensor itself.
     graph.operators[3].inputs = np.array([0, 3])
     graph.outputs = [4, 5]
-    flatfile._protect(model, graph)
+    flatfile.protect_views(model, graph)
     assert graph.outputs == [4, 5, 0]
     # Nothing reads it any more.
     del graph.operators[3]
     graph.outputs = [4]
-    flatfile._protect(model, graph)
+    flatfile.protect_views(model, graph)
     assert graph.outputs == [4]

@@ -6,6 +6,7 @@ import pytest
 from fleetfed_testing.model_vectors import STEPS, TOLERANCE, digest, distance, inputs
 
 from fleetfed.models import zoo
+from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model.interpreter import Adam, Model, Sgd
 from fleetfed.shared.model.table import read_weights, write_weights
@@ -20,15 +21,15 @@ IN_ORDER = np.arange
 
 
 @pytest.fixture(scope="module")
-def digits() -> zoo.ZooModel:
+def digits() -> BuiltModel:
     return zoo.load("digits")
 
 
-def fresh(made: zoo.ZooModel) -> Model:
+def fresh(made: BuiltModel) -> Model:
     return Model(made.data, made.card)
 
 
-def data(made: zoo.ZooModel, n: int, seed: int = 7):
+def data(made: BuiltModel, n: int, seed: int = 7):
     rng = np.random.default_rng(seed)
     x = rng.random((n, *made.card.input_shape), dtype=np.float32)
     return x, rng.integers(0, made.card.classes, n)

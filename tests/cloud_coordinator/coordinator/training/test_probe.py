@@ -12,6 +12,7 @@ from fleetfed_testing.small_models import write_model
 
 from fleetfed.cloud_coordinator.coordinator.training import probe
 from fleetfed.models import zoo
+from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.model.card import file_fields
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
 from fleetfed.shared.wire.messages import Command
@@ -28,7 +29,7 @@ JUNK = bytes(len(GOOD.data))
         pytest.param(BAD, 300, "crashed the TFLite runtime", id="under its own card"),
         pytest.param(BAD, 0.001, "did not finish", id="too slow"),
         pytest.param(
-            zoo.ZooModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
+            BuiltModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
             300,
             "runtime cannot load the file",
             id="not a model",
@@ -36,7 +37,7 @@ JUNK = bytes(len(GOOD.data))
     ],
 )
 async def test_model_that_fails_the_probe_is_not_published(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: zoo.ZooModel, seconds: float, said: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: BuiltModel, seconds: float, said: str
 ) -> None:
     monkeypatch.setattr(probe, "SECONDS", seconds)
     world, file = World(tmp_path, autostart=False), tmp_path / "new.tflite"

@@ -1,0 +1,160 @@
+"""Ordinary .tflite files beside the Keras builder: build time, the cost of a step, and accuracy after drift.
+
+MODELS is a directory with MLPerf Tiny's published .tflite files and its ``pretrainedResnet.h5``. IMAGES is an .npz with
+at least 2,064 images of CIFAR-10 as ``x`` and ``y``. Every file is built as users do it, with `fleetfed model build`.
+Times are CPU times, with those of child processes. The Keras file needs TensorFlow, and is kept in --runs.
+
+For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds with default
+settings. The Keras original has no optimizer in its file, so it gets the one that an import chooses. The next 64 clean
+images restore batch normalization, and the last 1,000 drifted ones are the test set.
+
+    python -m bench.learning.imported mlperf-tiny cifar10-sample.npz
+    python -m bench.learning.imported mlperf-tiny cifar10-sample.npz --parts build step
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Final
+
+import numpy as np
+from ai_edge_litert.interpreter import Interpreter
+
+import fleetfed
+from fleetfed.sdk.models import as_run
+
+PARTS: Final = ("build", "step", "drift")
+INT8: Final = "pretrainedResnet_quant.tflite"
+KERAS: Final = "pretrainedResnet.h5"
+BUILD_LIMIT: Final = 0.1
+STEP_LIMIT: Final = 1.5
+POINTS_LIMIT: Final = 1.5
+
+
+def build(source: Path, out: Path, name: str, *options: str) -> float:
+    """Build a model in a new process, and return the CPU seconds that it took."""
+    command = [sys.executable, "-m", "fleetfed.cli", "model", "build", str(source), "--out", str(out), "--name", name]
+    before = os.times()
+    # An empty cache, so that the Keras model is really converted.
+    with tempfile.TemporaryDirectory() as cache:
+        subprocess.run(
+            [*command, *options], check=True, capture_output=True, env=os.environ | {"XDG_CACHE_HOME": cache}
+        )
+    after = os.times()
+    return after.children_user + after.children_system - before.children_user - before.children_system
+
+
+def keras_seconds(models: Path, runs: Path) -> float:
+    """Build the Keras original unless an earlier call has, and return the CPU seconds that it took."""
+    record = runs / "keras.json"
+    if not record.exists():
+        record.write_text(json.dumps(build(models / KERAS, runs, "keras", "--input-range", "0", "255")))
+    return float(json.loads(record.read_text()))
+
+
+def step_cost(model: Path) -> dict[str, float]:
+    command = [sys.executable, "-m", "bench.training.model_on_device", str(model), "--steps", "8"]
+    cost: dict[str, float] = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+    return cost
+
+
+def compare_builds(models: Path, runs: Path) -> bool:
+    keras, good = keras_seconds(models, runs), True
+    print(f"\n{'file':<32}{'build s':>9}{'of Keras':>10}{'loss before':>13}{'after':>9}")
+    print(f"{KERAS:<32}{keras:9.1f}{1:10.2f}")
+    for path in sorted(models.glob("*.tflite")):
+        seconds = build(path, runs, "each")
+        cost = step_cost(runs / "each.tflite")
+        print(f"{path.name:<32}{seconds:9.1f}{seconds / keras:10.2f}{cost['first_loss']:13.3g}{cost['last_loss']:9.3g}")
+        good &= seconds <= BUILD_LIMIT * keras and cost["last_loss"] < cost["first_loss"]
+    return good
+
+
+def compare_steps(runs: Path) -> bool:
+    names = "keras", "restored", "folded"
+    # Turns, because the machine's speed changes.
+    turns = [{name: step_cost(runs / f"{name}.tflite") for name in names} for _ in range(3)]
+    best = {name: {key: min(turn[name][key] for turn in turns) for key in ("ms", "peak_mb")} for name in names}
+    print(f"\n{'ResNet-8, batch 16':<20}{'step ms':>9}{'of Keras':>10}{'process MB':>12}{'of Keras':>10}")
+    good = True
+    for name, cost in best.items():
+        time, memory = (cost[key] / best["keras"][key] for key in ("ms", "peak_mb"))
+        print(f"{name:<20}{cost['ms']:9.0f}{time:10.2f}{cost['peak_mb']:12.0f}{memory:10.2f}")
+        good &= max(time, memory) <= STEP_LIMIT
+    return good
+
+
+def int8_accuracy(file: bytes, x: Any, y: Any) -> float:
+    """Run an int8 file as an application does, without FleetFed's code."""
+    interpreter = Interpreter(model_content=file)
+    interpreter.allocate_tensors()
+    (first,), (last,) = interpreter.get_input_details(), interpreter.get_output_details()
+    (scale, zero), right = first["quantization"], 0
+    for image, label in zip(x, y, strict=True):
+        interpreter.set_tensor(first["index"], np.clip(np.rint(image / scale + zero), -128, 127).astype(np.int8)[None])
+        interpreter.invoke()
+        right += interpreter.get_tensor(last["index"]).argmax() == label
+    return 100 * right / len(y)
+
+
+def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list[int]) -> bool:
+    blurred = sum(np.roll(clean, shift, 2) for shift in (-1, 0, 1)) / 3
+    x = (blurred * np.float32([0.6, 0.5, 0.35])).astype(np.float32)
+    devices = [(x[first : first + 200], y[first : first + 200]) for first in range(0, 1000, 200)]
+    test = x[1064:2064], y[1064:2064]
+    print(f"\nThe int8 file, untrained: {int8_accuracy(original.read_bytes(), *test):.1f} %")
+    print(f"{'start':<12}{'seed':>5}{'trained %':>11}{'written back %':>16}", flush=True)
+    trained: dict[str, list[float]] = {"keras": [], "restored": [], "folded": []}
+    losses: dict[str, list[float]] = {"restored": [], "folded": []}
+    for name, accuracies in trained.items():
+        settings: dict[str, Any] = {"optimizer": "adam", "learning_rate": 1e-4} if name == "keras" else {}
+        for seed in seeds:
+            start = as_run(runs / f"{name}.tflite")
+            run = fleetfed.simulate(start, devices, 5, seed=seed, workers=1, progress=False, **settings)
+            accuracies.append(100 * float(np.mean(run.predict(test[0]).argmax(1) == test[1])))
+            row = f"{name:<12}{seed:5}{accuracies[-1]:11.1f}"
+            if name in losses:
+                written = int8_accuracy(run.to_tflite(original), *test)
+                losses[name].append(accuracies[-1] - written)
+                row += f"{written:16.1f}"
+            print(row, flush=True)
+    gap, loss = fmean(trained["keras"]) - fmean(trained["restored"]), max(map(fmean, losses.values()))
+    print(f"Below the Keras original: {gap:.1f} points. Lost by writing back: {loss:.1f} points. Limit: {POINTS_LIMIT}")
+    return max(gap, loss) <= POINTS_LIMIT
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("models", type=Path)
+    parser.add_argument("images", type=Path)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--runs", type=Path, default=Path("runs/imported"), help="where built files are kept")
+    options = parser.parse_args()
+    options.runs.mkdir(parents=True, exist_ok=True)
+    stored, original = np.load(options.images), options.models / INT8
+    clean = stored["x"].astype(np.float32)
+    np.savez(options.runs / "examples.npz", x=clean[1000:1064])
+    keras_seconds(options.models, options.runs)
+    build(original, options.runs, "restored", "--examples", str(options.runs / "examples.npz"))
+    build(original, options.runs, "folded")
+    results = []
+    if "build" in options.parts:
+        results.append(compare_builds(options.models, options.runs))
+    if "step" in options.parts:
+        results.append(compare_steps(options.runs))
+    if "drift" in options.parts:
+        results.append(compare_accuracy(original, clean, stored["y"], options.runs, options.seeds))
+    print("\nAll limits are met." if all(results) else "\nA limit is missed.")
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

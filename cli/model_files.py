@@ -1,0 +1,37 @@
+"""Let commands that expect a model with a card take an ordinary .tflite file too."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+_Source = TypeVar("_Source", bound=str | Path | None)
+
+
+@contextmanager
+def imported(source: _Source, targets: Callable[[], Any] = lambda: None) -> Iterator[_Source | Path]:
+    """Import an ordinary .tflite, print the notes, and yield the path of the result. Yield any other source as it is.
+
+    Args:
+        source: a model as the user has named it.
+        targets: returns the targets of some examples, which show the task, or None.
+
+    Raises:
+        ConfigError: the file cannot be trained.
+    """
+    from fleetfed.models import tflite_source
+
+    if source is None or not tflite_source.is_ordinary(source):
+        yield source
+        return
+    click.echo(f"{source} has no card, so it is imported. For options, run `fleetfed model build` first.", err=True)
+    built = tflite_source.build(Path(source), y=targets())
+    for note in built.notes:
+        click.echo(f"Note: {note}", err=True)
+    with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
+        yield built.save(Path(directory))

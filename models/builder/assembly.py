@@ -1,0 +1,158 @@
+"""The steps that every builder shares: check the options, complete the card, and put the weights into the file.
+
+LiteRT's schema is imported by the functions, not by the module, because that takes long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.builder.samples import as_examples, distance
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.card import BASE_SIGNATURES, SIGNATURES, Features, Input, ModelCard, file_fields
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.wire import limits
+
+DEFAULT_BATCH: Final = 16
+FROZEN_TYPES: Final = ("float32", "float16", "int8")
+_LOSSY: Final = 0.1
+"""Relative error of the output that packed weights may cause; 0.01 is usual for int8."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BuiltModel:
+    """A .tflite that infers and trains, its card, and notes on what devices do differently from the source model."""
+
+    data: bytes
+    card: ModelCard
+    notes: tuple[str, ...] = ()
+
+    def save(self, directory: Path) -> Path:
+        """Write ``NAME.tflite`` and ``NAME.card`` to a directory, and return the path of the former."""
+        path = directory / f"{self.card.name}.tflite"
+        write_atomic(path, self.data)
+        write_atomic(path.with_suffix(".card"), self.card.encode())
+        return path
+
+
+def check_options(batch: int, frozen: str, input_range: tuple[float, float] | None) -> None:
+    """Raise `ConfigError` if an option of a build is out of range."""
+    if not 1 <= batch <= 4096:
+        raise ConfigError(f"`batch` must be between 1 and 4096, not {batch}")
+    if frozen not in FROZEN_TYPES:
+        raise ConfigError(f"`frozen` must be one of {', '.join(FROZEN_TYPES)}, not {frozen!r}")
+    if input_range is not None and not input_range[0] < input_range[1]:
+        raise ConfigError(
+            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the minimum must be below the maximum"
+        )
+
+
+def check_names(name: str, class_names: Sequence[str], classes: int) -> None:
+    """Raise `ConfigError` if a card cannot have this name or these class names."""
+    if not 1 <= len(name) <= limits.MAX_ID or not set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
+        raise ConfigError(
+            f"model name {name!r} must be 1 to {limits.MAX_ID} characters long and contain only a-z, 0-9, _ and -"
+        )
+    if class_names and len(class_names) != classes:
+        raise ConfigError(f"expected {classes} class names, got {len(class_names)}")
+    for number, each in enumerate(class_names):
+        # A device's label 1 means class 1, whatever a class is called.
+        if each.strip().isdigit() and int(each) != number:
+            raise ConfigError(
+                f"class {number} cannot be named {each!r}, because a numeric name must equal the class index"
+            )
+
+
+def describe_input(
+    inputs: Sequence[Input], input_range: tuple[float, float] | None, input_unit: str, columns: Sequence[str]
+) -> tuple[Input, ...]:
+    """Add what the user says about the first input. Raise `ConfigError` if the columns do not fit."""
+    first = inputs[0]
+    if columns and (len(inputs) > 1 or not first.takes_columns(columns)):
+        raise ConfigError(
+            f"--columns (length {len(columns)}) does not match the model's input shapes: "
+            f"{', '.join(str(each.shape) for each in inputs)}. The model must have a single input, with "
+            "one distinct name per value"
+        )
+    described = replace(
+        first,
+        range=tuple(map(float, input_range or first.range)),
+        unit=input_unit[:100] or first.unit,
+        columns=tuple(columns) or first.columns,
+    )
+    return described, *inputs[1:]
+
+
+def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...]) -> ModelCard:
+    """Return the card of a file whose frozen base has its own signature. See `Features` for the arguments."""
+    from fleetfed.models.builder.signature_hash import signature_hash
+
+    features = Features(size=size, inputs=inputs, sha256=signature_hash(data, "base"))
+    return replace(card, features=features, signatures=tuple(sorted(SIGNATURES + BASE_SIGNATURES)))
+
+
+def assemble(
+    data: bytes, card: ModelCard, weights: NDArray[np.float32], frozen: str, x: Array | None = None
+) -> BuiltModel:
+    """Replace a file's sentinels by its weights, and pack its frozen weights.
+
+    Args:
+        data, card: the file with sentinels, and its card.
+        weights: the flat vector of weights.
+        frozen: the data type of frozen weights.
+        x: examples on which a packed file is compared with the exact one; None for random ones.
+
+    Raises:
+        ConfigError: packing changes the output too much.
+    """
+    from fleetfed.models.builder.frozen import store
+
+    exact = _with_weights(data, card, weights)
+    if frozen == "float32":
+        return exact
+    data, slots = store(data, card.tensors, frozen)
+    card = replace(card, **file_fields(data, slots))
+    if card.features is not None:
+        card = with_base(card, data, size=card.features.size, inputs=card.features.inputs)
+    packed = _with_weights(data, card, weights)
+    verify_equal(exact, packed, _random_examples(card) if x is None else x, what=f"storing frozen weights as {frozen}")
+    return packed
+
+
+def verify_equal(exact: BuiltModel, packed: BuiltModel, x: Array, *, what: str) -> None:
+    """Compare the outputs of two files of one model, of which the second has lost precision.
+
+    Raises:
+        ConfigError: it lost too much.
+    """
+    with Model(exact.data, exact.card) as first, Model(packed.data, packed.card) as second:
+        expected, found = first.infer(x), second.infer(x)
+    error = max(distance(part_of(found, each.name), part_of(expected, each.name)) for each in exact.card.outputs)
+    if not error < _LOSSY:
+        raise ConfigError(
+            f"model {exact.card.name}: {what} changes the output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
+            "the frozen weights in a larger type"
+        )
+
+
+def _random_examples(card: ModelCard) -> Array:
+    rng = np.random.default_rng(0)
+    x = as_examples(card, [rng.normal(size=(card.batch, *each.shape)).astype(each.dtype) for each in card.inputs])
+    if (raw := card.inputs[0]).std:
+        x = (x * raw.std + raw.mean).astype(x.dtype)
+    return x
+
+
+def _with_weights(data: bytes, card: ModelCard, weights: NDArray[np.float32]) -> BuiltModel:
+    patched = bytearray(data)
+    write_weights(patched, card.table, weights)
+    return BuiltModel(data=bytes(patched), card=card)

@@ -1,0 +1,46 @@
+"""Random examples for verifying a built file, and the measure of its error."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import Array, join
+from fleetfed.shared.model.card import ModelCard, Output, Task, target_feeds
+
+
+def random_targets(card: ModelCard, count: int, rng: np.random.Generator) -> Array:
+    """Return valid targets for ``count`` examples, as `Model` takes them."""
+    targets = {each.name: _random_target(each, count, rng) for each in target_feeds(card.outputs).values()}
+    return join(targets) if targets else np.empty((count, 0), np.float32)
+
+
+def _random_target(output: Output, count: int, rng: np.random.Generator) -> Array:
+    shape = (count, *(output.target_shape or ()))
+    match output.task:
+        case Task.CLASSIFICATION:
+            labels = rng.integers(0, output.classes, shape).astype(np.int32)
+            if output.ignore_class is not None:
+                labels.flat[1::3] = output.ignore_class
+            return labels
+        case Task.MULTI_LABEL:
+            return rng.integers(0, 2, shape).astype(np.float32)
+    # Losses may take logarithms, or read targets as probabilities or class indices.
+    return rng.uniform(0.2, 0.9, shape).astype(np.float32)
+
+
+def as_examples(card: ModelCard, feeds: Sequence[Array]) -> Array:
+    """Return the values of each input as the one array that `Model` takes."""
+    if len(card.inputs) == 1:
+        return feeds[0]
+    x = np.empty(len(feeds[0]), dtype=[(each.name, each.dtype, each.shape) for each in card.inputs])
+    for each, feed in zip(card.inputs, feeds, strict=False):
+        x[each.name] = feed
+    return x
+
+
+def distance(found: Array, expected: Array, floor: float = 0.0) -> float:
+    """Return the norm of the difference, relative to that of ``expected`` or to ``floor``, whichever is larger."""
+    scale = max(float(np.linalg.norm(expected)), floor, 1e-12)
+    return float(np.linalg.norm(found.astype(np.float64) - expected)) / scale

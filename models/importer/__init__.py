@@ -1,0 +1,13 @@
+"""Make an ordinary, inference-only .tflite trainable. This needs neither TensorFlow nor PyTorch.
+
+`build` runs these stages, in a child process that `isolation` starts:
+
+1. `network` reads the file. `support` cuts it at the chosen outputs, and reports what cannot be trained.
+2. `original` runs it, which settles every shape. `head` replaces the last layer if the user wants other classes.
+3. `interface` chooses each output's task, `layers` finds the weights, and `normalization` restores batch normalization.
+4. `trainable` makes a `program` whose forward pass is a `replay` of the operators by their `rules`.
+5. `signatures` writes the program with its `objective` and its `training` step. `autodiff` derives the gradients.
+6. `verify` compares the result with the original, and its gradient with a difference quotient.
+
+`write_back` puts trained weights into the original file again.
+"""

@@ -1,0 +1,5 @@
+"""Reverse-mode automatic differentiation that writes TFLite operators. It needs only NumPy and LiteRT's schema.
+
+`graph` writes the operators. `tensor`, `shapes` and `products` have the primitives, each with its gradient. A function
+that is composed of primitives needs no gradient of its own.
+"""

@@ -1,0 +1,150 @@
+"""Matrix products, table lookups and convolutions, each with its gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from ai_edge_litert.schema_py_generated import Padding
+
+from fleetfed.models.importer.autodiff.graph import options
+from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
+from fleetfed.models.importer.autodiff.tensor import Tensor, record, spread, total
+
+_MOST_CHANNELS: Final = 4096
+"""Of a depthwise convolution whose kernel changes. Beyond 4,832, both runtimes never finish it."""
+
+
+def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
+    """Multiply two matrices, or two stacks of matrices with the same number of axes."""
+    # With a transposed left side, tflite-runtime 2.14 broadcasts wrongly.
+    stack = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
+    a, b = spread(a, stack + a.shape[-2:]), spread(b, stack + b.shape[-2:])
+    if len(stack) > 1:
+        a, b = a.reshape(-1, *a.shape[-2:]), b.reshape(-1, *b.shape[-2:])
+    rows, inner = reversed(a.shape[-2:]) if transpose_a else a.shape[-2:]
+    other_inner, columns = reversed(b.shape[-2:]) if transpose_b else b.shape[-2:]
+    if inner != other_inner:
+        raise ValueError(f"matrices with {inner} columns and {other_inner} rows cannot be multiplied")
+
+    def of_a(flow: Tensor) -> Tensor:
+        if transpose_a:
+            return matmul(b, flow, transpose_a=transpose_b, transpose_b=True)
+        return matmul(flow, b, transpose_b=not transpose_b)
+
+    def of_b(flow: Tensor) -> Tensor:
+        if transpose_b:
+            return matmul(flow, a, transpose_a=True, transpose_b=transpose_a)
+        return matmul(a, flow, transpose_a=not transpose_a)
+
+    transposed = options("BatchMatMul", adjX=bool(transpose_a), adjY=bool(transpose_b))
+    product = a.apply("BATCH_MATMUL", b.value, shape=(*a.shape[:-2], rows, columns), options=transposed)
+    return record(product, (a, of_a), (b, of_b)).reshape(*stack, rows, columns)
+
+
+def one_hot(indices: Tensor, depth: int) -> Tensor:
+    """Return a row of ``depth`` zeros with a 1 for each int32 index."""
+    graph, flat = indices.graph, indices.reshape(-1)
+    constants = graph.integers(depth), graph.constant(1.0), graph.constant(0.0)
+    rows = flat.apply("ONE_HOT", *constants, shape=(flat.size, depth), options=options("OneHot", axis=-1))
+    return rows.reshape(*indices.shape, depth)
+
+
+def look_up(table: Tensor, indices: Tensor) -> Tensor:
+    """Return the rows of a matrix for float32 indices, in the shape (indices, columns)."""
+    flat = indices.reshape(-1).apply("CAST", shape=(indices.size,), dtype="int32")
+    rows = table.apply("GATHER", flat.value, shape=(flat.size, table.shape[1]), options=options("Gather"))
+    return record(rows, (table, lambda d: matmul(one_hot(flat, table.shape[0]), d, transpose_a=True)))
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """How a kernel moves over the rows and columns of an image."""
+
+    size: Sequence[int]
+    strides: Sequence[int] = (1, 1)
+    dilations: Sequence[int] = (1, 1)
+
+    def span(self, axis: int, positions: int = 1) -> int:
+        """Return how many rows (axis 0) or columns (axis 1) this many positions cover."""
+        return (positions - 1) * self.strides[axis] + (self.size[axis] - 1) * self.dilations[axis] + 1
+
+    def positions(self, image: Tensor) -> tuple[int, ...]:
+        """Return the number of positions down and across an image without padding."""
+        return tuple((image.shape[axis + 1] - self.span(axis)) // self.strides[axis] + 1 for axis in (0, 1))
+
+
+def convolve(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, *, depthwise: bool = False) -> Tensor:
+    """Convolve images without padding.
+
+    Args:
+        x: shape (n, height, width, channels).
+        kernel: shape (filters, rows, columns, channels), or (1, rows, columns, channels) if it is ``depthwise``.
+        bias: one value per filter, or None.
+        window: the kernel's size, strides and dilations.
+        depthwise: whether each channel has its own filter.
+    """
+    filters = kernel.shape[3] if depthwise else kernel.shape[0]
+    if bias is None:
+        bias = Tensor.of(x.graph, np.zeros(filters))
+    if depthwise:
+        kind, moves = "DEPTHWISE_CONV_2D", options("DepthwiseConv2D", depthMultiplier=1)
+    else:
+        kind, moves = "CONV_2D", options("Conv2D")
+    moves.padding = Padding.VALID
+    moves.strideH, moves.strideW = window.strides
+    moves.dilationHFactor, moves.dilationWFactor = window.dilations
+    shape = x.shape[0], *window.positions(x), filters
+    of_kernel = _depthwise_kernel_gradient if depthwise else _kernel_gradient
+    return record(
+        x.apply(kind, kernel.value, bias.reshape(filters).value, shape=shape, options=moves),
+        (x, lambda d: _image_gradient(x, kernel, d, window, depthwise)),
+        (kernel, lambda d: of_kernel(x, d, window)),
+        (bias, lambda d: total(d.reshape(-1, filters), [0])),
+    )
+
+
+def flip(kernel: Tensor) -> Tensor:
+    """Reverse the rows and columns of a kernel."""
+    taps = kernel.reshape(kernel.shape[0], -1, kernel.shape[3])
+    return cut_axis(taps, 1, -1, None, -1).reshape(*kernel.shape)
+
+
+def _image_gradient(x: Tensor, kernel: Tensor, flow: Tensor, window: Window, depthwise: bool) -> Tensor:
+    """Convolve the dilated gradient with the flipped kernel."""
+    widths = []
+    for axis in (0, 1):
+        unseen = x.shape[axis + 1] - window.span(axis, flow.shape[axis + 1])
+        widths.append((window.span(axis) - 1, window.span(axis) - 1 + unseen))
+        flow = dilate(flow, axis + 1, window.strides[axis])
+    flipped = flip(kernel) if depthwise else transpose(flip(kernel), 3, 1, 2, 0)
+    back = Window(window.size, dilations=window.dilations)
+    return convolve(pad(flow, [(0, 0), *widths, (0, 0)]), flipped, None, back, depthwise=depthwise)
+
+
+def _kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
+    """Gather the columns that each position sees, and then take one product for each row of the kernel."""
+    _, down, across, filters = flow.shape
+    columns = np.add.outer(np.arange(across) * window.strides[1], np.arange(window.size[1]) * window.dilations[1])
+    seen = take(x, 2, columns).reshape(*x.shape[:2], -1)
+    flow, parts = flow.reshape(-1, filters), []
+    for row in range(window.size[0]):
+        first = row * window.dilations[0]
+        pixels = cut_axis(seen, 1, first, first + down * window.strides[0], window.strides[0])
+        parts.append(matmul(flow, pixels.reshape(flow.shape[0], -1), transpose_a=True))
+    return concatenate(parts, 1)
+
+
+def _depthwise_kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
+    """Convolve once, with a channel for each example and channel, and with the gradient as the kernel."""
+    examples, down, across, channels = flow.shape
+    x = cut(x, [slice(None), slice(window.span(0, down)), slice(window.span(1, across))])
+    x = transpose(x, 1, 2, 0, 3).reshape(1, *x.shape[1:3], -1)
+    flow = transpose(flow, 1, 2, 0, 3).reshape(1, down, across, -1)
+    back, parts = Window((down, across), strides=window.dilations, dilations=window.strides), []
+    for first in range(0, examples * channels, _MOST_CHANNELS):
+        last = first + _MOST_CHANNELS
+        parts.append(convolve(cut_axis(x, 3, first, last), cut_axis(flow, 3, first, last), None, back, depthwise=True))
+    return total(concatenate(parts, 3).reshape(-1, examples, channels), [1])

@@ -1,0 +1,67 @@
+"""Provide the inputs on which an import measures and verifies a model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import Array, join, part_of
+from fleetfed.shared.model.card import Input, ModelCard, Output, Task
+from fleetfed.shared.model.table import INT32
+
+_MOST_EXAMPLES: Final = 256
+
+
+def read_examples(source: Any, inputs: Sequence[Input]) -> Array:
+    """Read examples as a device does, and return at most 256 of them as `Model` takes them.
+
+    Args:
+        source: a path or arrays, in any format that devices read. Targets are not needed.
+        inputs: the model's inputs.
+
+    Raises:
+        ConfigError: the examples cannot be read, or do not fit the inputs.
+    """
+    from fleetfed.shared.data import dataset
+    from fleetfed.shared.data.config import DataConfig
+
+    unused = Output(shape=(), task=Task.NONE)
+    card = ModelCard(
+        name="",
+        builder="",
+        file_bytes=0,
+        inputs=tuple(inputs),
+        outputs=(unused,),
+        batch=1,
+        tensors=(),
+        layout=b"",
+        graph=b"",
+    )
+    if isinstance(source, str | Path):
+        data = dataset.load(DataConfig(path=Path(source)), card)
+    else:
+        data = dataset.load(DataConfig(), card, arrays=source)
+    return data.batch(np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES])[0]
+
+
+def random_examples(inputs: Sequence[Input], count: int) -> Array:
+    """Return random examples within the inputs' ranges, or between 0 and 1, as `Model` takes them."""
+    rng, parts = np.random.default_rng(0), {}
+    for each in inputs:
+        low, high = each.range or (0, 1)
+        shape = count, *each.shape
+        if each.dtype == INT32 or high - low == 255:
+            parts[each.name] = rng.integers(int(low), int(high), shape, endpoint=True).astype(each.dtype)
+        else:
+            # Full-scale noise would saturate a quantized model in every example.
+            loudness = rng.uniform(0.1, 1, (count, *[1] * len(each.shape)))
+            parts[each.name] = (rng.uniform(low, high, shape) * loudness).astype(each.dtype)
+    return join(parts) if len(parts) > 1 else parts[inputs[0].name]
+
+
+def by_input(x: Array, inputs: Sequence[Input]) -> list[list[Array]]:
+    """Return each example as a list with an array for each input."""
+    return [[part_of(x, each.name)[at] for each in inputs] for at in range(len(x))]

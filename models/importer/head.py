@@ -1,0 +1,116 @@
+"""Give a network a head for other classes."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.importer.interface import SQUASHES, last_operator
+from fleetfed.models.importer.network import ABSENT, Network, Node, Stored
+from fleetfed.models.importer.rules.shapes import PASSING
+from fleetfed.shared.errors import ConfigError
+
+_PER_CLASS: Final = PASSING | {"MEAN", "AVERAGE_POOL_2D", "RESIZE_BILINEAR", "RESIZE_NEAREST_NEIGHBOR"}
+"""The operators that can follow a head, because they treat any number of classes alike."""
+
+
+def with_new_head(network: Network, classes: int, *, multi_label: bool) -> Network:
+    """Replace the last layer by an untrained one. A network that ends in features gets a dense layer after them.
+
+    Raises:
+        ConfigError: the network has several outputs.
+    """
+    network, _ = _without_squash(network)
+    head = _find_head(network)
+    if head is None:
+        network = _with_dense_layer(network)
+        head = network.nodes[-1]
+    shape = classes, *network.tensors[head.inputs[1]].shape[1:]
+    # Small weights keep the first gradients from disturbing the trained layers. PCG64's raw output never changes.
+    uniform = np.asarray(np.random.PCG64(0).random_raw(math.prod(shape))) / 2.0**63 - 1
+    kernel = uniform.reshape(shape) * 0.1 / math.sqrt(math.prod(shape[1:]))
+    return _with_squash(_with_weights(network, head, kernel, np.zeros(classes)), multi_label)
+
+
+def with_added_classes(network: Network, count: int) -> Network:
+    """Append classes to the last layer, and keep its weights. Each begins as the mean class, so no answer changes.
+
+    Raises:
+        ConfigError: the network has several outputs, or does not end in a layer with one score per class.
+    """
+    network, squash = _without_squash(network)
+    head = _find_head(network)
+    kernel = None if head is None else network.values(head.inputs[1])
+    if head is None or kernel is None or len(kernel) < 2:
+        raise ConfigError("it does not end in a layer with one score per class. Use --classes for a new head")
+    bias = network.values(head.input(2))
+    if bias is None:
+        bias = np.zeros(len(kernel))
+    kernel, bias = (np.concatenate([each, *[each.mean(0, keepdims=True)] * count]) for each in (kernel, bias))
+    return _with_squash(_with_weights(network, head, kernel, bias), squash == "LOGISTIC")
+
+
+def _without_squash(network: Network) -> tuple[Network, str]:
+    """Return the network up to its logits, and the kind of the operator that followed them."""
+    if len(network.outputs) > 1:
+        raise ConfigError(f"a new head needs a single output. Choose among {', '.join(network.outputs)} with --output")
+    (output,) = network.outputs.values()
+    last = last_operator(network, output)
+    if last is None or last.kind not in SQUASHES:
+        return network, ""
+    return network.ending_at({"y": last.inputs[0]}), last.kind
+
+
+def _find_head(network: Network) -> Node | None:
+    """Return the last layer if its units are the output's last axis and it has no activation."""
+    (output,) = network.outputs.values()
+    units = network.tensors[output].shape[-1:]
+    node = network.producer(output)
+    while node is not None and node.kind in _PER_CLASS and network.tensors[node.inputs[0]].shape[-1:] == units:
+        node = network.producer(node.inputs[0])
+    if node is None or node.kind not in ("FULLY_CONNECTED", "CONV_2D") or not network.is_constant(node.inputs[1]):
+        return None
+    has_relu = node.options.get("fusedActivationFunction") or network.tensors[node.outputs[0]].limits[0] == 0
+    return None if has_relu else node
+
+
+def _with_weights(network: Network, head: Node, kernel: NDArray[Any], bias: NDArray[Any]) -> Network:
+    """Give the head other weights. The tensors after it get the new number of classes, and lose their quantization."""
+    tensors = list(network.tensors)
+    for number in network.following(head.outputs):
+        tensors[number] = Stored(name=tensors[number].name, shape=(*tensors[number].shape[:-1], len(kernel)))
+    new_head = replace(head, inputs=(head.inputs[0], len(tensors), len(tensors) + 1))
+    tensors += [_constant(kernel.astype(np.float32)), _constant(bias.astype(np.float32))]
+    return replace(network, tensors=tensors, nodes=[new_head if each is head else each for each in network.nodes])
+
+
+def _with_dense_layer(network: Network) -> Network:
+    """Append a dense layer with one unit. Feature maps are averaged first."""
+    shape = network.tensors[next(iter(network.outputs.values()))].shape
+    if len(shape) > 2:
+        network = _appended(network, "MEAN", (1, shape[-1]), np.arange(1, len(shape) - 1))
+    return _appended(network, "FULLY_CONNECTED", (1, 1), np.zeros((1, shape[-1]), np.float32))
+
+
+def _with_squash(network: Network, multi_label: bool) -> Network:
+    shape = network.tensors[next(iter(network.outputs.values()))].shape
+    return _appended(network, "LOGISTIC" if multi_label else "SOFTMAX", shape, beta=1.0)
+
+
+def _appended(network: Network, kind: str, shape: tuple[int, ...], *constants: NDArray[Any], **options: Any) -> Network:
+    """Return the network with one more operator after its output."""
+    tensors = [*network.tensors, *map(_constant, constants), Stored(name="head", shape=shape)]
+    *parameters, output = range(len(network.tensors), len(tensors))
+    number = max((each.number for each in network.nodes), default=ABSENT) + 1
+    node = Node(
+        number=number, kind=kind, inputs=(*network.outputs.values(), *parameters), outputs=(output,), options=options
+    )
+    return replace(network, tensors=tensors, nodes=[*network.nodes, node], outputs={"y": output})
+
+
+def _constant(values: NDArray[Any]) -> Stored:
+    return Stored(name="head", shape=values.shape, dtype=values.dtype, raw=values, is_own=True)

@@ -1,0 +1,101 @@
+"""Run an import in a child process with limits, because a hostile file can crash or hang the TFLite runtime."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.builder.environment import uncollected
+from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
+from fleetfed.models.importer.options import ImportOptions
+from fleetfed.shared.errors import FleetFedError
+
+_BASE_SECONDS: Final = 30
+_SECONDS_PER_MB: Final = 30
+"""Together the limit of CPU time for a batch of 16. Real models take less than a tenth of it on a laptop."""
+_LEAST_MEMORY: Final = 4 << 30
+
+
+def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
+    """Build a trainable .tflite and its card from an ordinary .tflite. The same arguments give the same card.
+
+    Args:
+        data: the ordinary file, with float32, float16, int8 or uint8 weights.
+        options: what to train in it.
+
+    Returns:
+        The model, with notes on what was chosen and what the file has lost.
+
+    Raises:
+        CannotBuildError: the file is corrupt, cannot be trained, or does not fit the options.
+    """
+    seconds = int((_BASE_SECONDS + _SECONDS_PER_MB * len(data) / 1e6) * max(options.batch / 16, 1))
+    with tempfile.TemporaryDirectory(prefix="fleetfed-import-") as directory:
+        answer = Path(directory, "answer")
+        done = subprocess.run(
+            (sys.executable, "-P", "-m", __name__, str(answer), str(seconds)),
+            input=pickle.dumps((data, options)),
+            capture_output=True,
+            # Each of NumPy's threads would spin, and count toward the limit.
+            env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
+            check=False,
+        )
+        if done.returncode:
+            raise CannotBuildError(options.name, [_crash(done.returncode, done.stderr, seconds)])
+        result = pickle.loads(answer.read_bytes())  # noqa: S301 - our own child wrote it
+    if isinstance(result, BuiltModel):
+        return result
+    raise CannotBuildError(options.name, result)
+
+
+def _crash(code: int, log: bytes, seconds: int) -> Problem:
+    if code == -signal.SIGXCPU:
+        return Problem(f"the import took more than {seconds} s of CPU time", "check the file, or use a smaller --batch")
+    if code == -signal.SIGKILL:
+        return Problem("the import was killed, probably for lack of memory", "use a smaller --batch, or --last-layers")
+    if code < 0:
+        return Problem(f"it crashed the TFLite runtime ({signal.strsignal(-code)})", "copy or convert the model again")
+    last_line = log.decode(errors="replace").strip().rpartition("\n")[2]
+    return Problem(f"the importer failed ({last_line[:300]!r})", "check the installation")
+
+
+def _limit(seconds: int) -> None:
+    memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _LEAST_MEMORY)
+    for kind, limit in ((resource.RLIMIT_CPU, seconds), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
+        # The user's own limit may be lower, and macOS does not limit the address space.
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
+
+
+def attempt(data: bytes, options: ImportOptions) -> BuiltModel | list[Problem]:
+    """Import in this process, and return the model or what prevents it."""
+    from fleetfed.models.importer.build import build
+
+    try:
+        with uncollected():
+            return build(data, options)
+    except CannotBuildError as error:
+        return list(error.problems)
+    except FleetFedError as error:
+        what, _, instead = str(error).partition(". ")
+        return [Problem(what, instead[:1].lower() + instead[1:] or "check the file and the options")]
+    except MemoryError:
+        return [Problem("the import ran out of memory", "check the file, or use a smaller --batch")]
+    # The runtime accepts some inconsistent files, on which any step can fail.
+    except Exception as error:  # noqa: BLE001
+        instead = "copy or convert the model again. If it runs in your application, please report this as a bug"
+        return [Problem(f"the file is inconsistent ({reason_of(error)!r})", instead)]
+
+
+if __name__ == "__main__":
+    _limit(int(sys.argv[2]))
+    Path(sys.argv[1]).write_bytes(pickle.dumps(attempt(*pickle.load(sys.stdin.buffer))))  # noqa: S301

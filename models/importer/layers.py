@@ -1,0 +1,119 @@
+"""Find the constants of a network that are weights, and the scale at which each one learns."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.importer.network import LSTM, Network, Node
+
+KERNEL: Final = "kernel"
+BIAS: Final = "bias"
+_GATES: Final = ("input", "forget", "cell", "output")
+_ROLES: Final[dict[str, dict[str, int]]] = {
+    "BATCH_MATMUL": {"left": 0, "right": 1},
+    "CONV_2D": {KERNEL: 1, BIAS: 2},
+    "DEPTHWISE_CONV_2D": {KERNEL: 1, BIAS: 2},
+    "EMBEDDING_LOOKUP": {"embeddings": 1},
+    "FULLY_CONNECTED": {KERNEL: 1, BIAS: 2},
+    "GATHER": {"embeddings": 0},
+    "PRELU": {"slope": 1},
+    "TRANSPOSE_CONV": {KERNEL: 1, BIAS: 3},
+    LSTM: {
+        f"{gate}_{role}": first + at
+        for role, first in (("kernel", 1), ("recurrent", 5), ("bias", 12))
+        for at, gate in enumerate(_GATES)
+    },
+}
+"""The inputs of each operator that are weights. Constants of other operators, such as ADD and MUL, stay frozen."""
+_UNIFORM_PEAK: Final = 1.85
+"""The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layer:
+    """Weights that can be trained, and the operators that use them.
+
+    Attributes:
+        nodes: one operator, or several with tied weights, such as the steps of an unrolled recurrent layer.
+        weights: the number of each weight's tensor, by its role.
+    """
+
+    nodes: Sequence[Node]
+    weights: dict[str, int]
+
+    @property
+    def name(self) -> str:
+        """The prefix of its weights' names in the card."""
+        return f"{self.nodes[0].kind.lower()}_{self.nodes[0].number}"
+
+    def input(self, role: str) -> int:
+        """Return the tensor that its first operator has in a role, trained or not."""
+        return self.nodes[0].input(_ROLES[self.nodes[0].kind][role])
+
+    def filter_axes(self, kernel: NDArray[np.float32]) -> tuple[int, ...]:
+        """Return the axes of its kernel over which one filter extends."""
+        return (0, 1, 2) if self.nodes[0].kind == "DEPTHWISE_CONV_2D" else tuple(range(1, kernel.ndim))
+
+
+def find_layers(network: Network) -> list[Layer]:
+    """Return the layers in the order of computation.
+
+    A converter stores equal constants once, such as the biases of an untrained model. A constant that belongs to
+    several layers stays frozen, because the original file has no room for different values.
+    """
+    users: dict[tuple[object, ...], list[Node]] = defaultdict(list)
+    for node in network.nodes:
+        constants = [node.input(place) for place in _ROLES.get(node.kind, {}).values()]
+        constants = [each for each in constants if network.is_constant(each) and network.tensors[each].is_real]
+        if constants:
+            users[node.kind, constants[0]].append(node)
+    uses: dict[int, int] = defaultdict(int)
+    for node in network.nodes:
+        for tensor in node.inputs:
+            uses[tensor] += 1
+    layers = []
+    for nodes in users.values():
+        weights = {}
+        for role, place in _ROLES[nodes[0].kind].items():
+            tensor = nodes[0].input(place)
+            stored = network.tensors[tensor]
+            is_private = uses[tensor] == sum(each.input(place) == tensor for each in nodes)
+            if network.is_constant(tensor) and stored.is_real and stored.is_own and is_private:
+                weights[role] = tensor
+        if weights:
+            layers.append(Layer(nodes=nodes, weights=weights))
+    return layers
+
+
+def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
+    """Return the factor by which a weight is divided for training: the length of each filter of a kernel, else 1.
+
+    A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
+    more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
+    machine computes the same ones.
+    """
+    kernel = network.values(layer.weights[role])
+    if role != KERNEL or kernel is None:
+        return np.ones((), np.float32)
+    lengths = np.sqrt(np.square(kernel, dtype=np.float64).sum(layer.filter_axes(kernel), keepdims=True))
+    # A dead filter can come back to life.
+    lengths = np.maximum(lengths, max(np.median(lengths) / 10, 1e-6))
+    gains: NDArray[np.float32] = np.ldexp(np.float32(1), np.frexp(lengths / math.sqrt(2))[1])
+    return gains
+
+
+def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
+    """Return whether all kernels still have the uniform random values with which Keras and PyTorch begin."""
+    peaks = []
+    for layer in layers:
+        kernel = network.values(layer.weights.get(KERNEL, -1))
+        if kernel is not None and kernel.size >= 100:
+            peaks.append(np.abs(kernel).max() / max(np.sqrt(np.square(kernel).mean()), 1e-30))
+    return bool(peaks) and bool(np.median(peaks) < _UNIFORM_PEAK)

@@ -1,0 +1,273 @@
+"""Read an ordinary .tflite file as tensors and operators. This module runs nothing."""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import numpy as np
+from ai_edge_litert import schema_py_generated as schema
+from numpy.typing import NDArray
+
+from fleetfed.models.builder.flatfile import kind_of, needed_operators
+from fleetfed.models.export.graph import address_of, parse
+from fleetfed.shared.errors import ConfigError
+
+LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
+ABSENT: Final = -1
+"""The tensor number of an optional input that an operator does not have."""
+
+_KINDS: Final = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
+_DTYPES: Final = {
+    getattr(schema.TensorType, name.upper()): np.dtype(name)
+    for name in ("float32", "float16", "int64", "int32", "int16", "int8", "uint8", "bool")
+}
+_UNKNOWN: Final = np.dtype(object)
+_MOST_ENTRIES: Final = 200_000
+"""Of tensors and operators. The parser would otherwise follow millions of references to the same few bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Grid:
+    """The quantization of a tensor: ``real = (stored - zero) * scale``. Both arrays broadcast against the tensor."""
+
+    scale: NDArray[np.float32]
+    zero: NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """One tensor of the file.
+
+    Attributes:
+        name: its name, for messages.
+        shape: its shape for one call of the model.
+        dtype: its type; ``object`` for one that cannot be read, such as strings, int4 or a sparse constant.
+        raw: the stored values of a constant, as a view of the file; None for other tensors.
+        grid: its quantization, or None.
+        is_own: whether it is a constant that shares neither its bytes nor its scales with another tensor.
+        is_resizable: whether an application chooses the length of an axis other than the first.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any] = field(default_factory=lambda: np.dtype(np.float32))
+    raw: NDArray[Any] | None = None
+    grid: Grid | None = None
+    is_own: bool = False
+    is_resizable: bool = False
+
+    @property
+    def is_real(self) -> bool:
+        """Whether it holds real numbers, and not indices or truth values."""
+        return self.dtype.kind == "f" or self.grid is not None
+
+    @property
+    def limits(self) -> tuple[float, float]:
+        """The smallest and the largest real value that it can hold."""
+        if self.grid is None:
+            return -np.inf, np.inf
+        integers = np.iinfo(self.dtype)
+        low, high = ((end - self.grid.zero) * self.grid.scale for end in (integers.min, integers.max))
+        return float(low.min()), float(high.max())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Node:
+    """One operator of the file. ``number`` is its position, and ``kind`` a builtin's or a custom operator's name."""
+
+    number: int
+    kind: str
+    inputs: tuple[int, ...]
+    outputs: tuple[int, ...]
+    options: Mapping[str, Any] = field(default_factory=dict)
+    is_custom: bool = False
+
+    def input(self, place: int) -> int:
+        """Return the number of an optional input, or `ABSENT`."""
+        return self.inputs[place] if place < len(self.inputs) else ABSENT
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Network:
+    """The main subgraph of a file. Nodes, inputs and outputs refer to tensors by their numbers."""
+
+    tensors: Sequence[Stored]
+    nodes: Sequence[Node]
+    inputs: Mapping[str, int]
+    outputs: Mapping[str, int]
+
+    def values(self, tensor: int) -> NDArray[Any] | None:
+        """Return the values of a constant, as float32 if they are real numbers; None for other tensors."""
+        stored = self.tensors[tensor]
+        if tensor == ABSENT or stored.raw is None:
+            return None
+        if stored.grid is not None:
+            return ((stored.raw - stored.grid.zero) * stored.grid.scale).astype(np.float32)
+        return stored.raw.astype(np.float32) if stored.is_real else stored.raw
+
+    def is_constant(self, tensor: int) -> bool:
+        """Return whether the file holds a tensor's values."""
+        return tensor != ABSENT and self.tensors[tensor].raw is not None
+
+    def producer(self, tensor: int) -> Node | None:
+        """Return the operator that computes a tensor, or None."""
+        return next((node for node in self.nodes if tensor in node.outputs), None)
+
+    def ending_at(self, outputs: Mapping[str, int]) -> Network:
+        """Return the part of the network that computes some tensors."""
+        nodes = needed_operators(self.nodes, outputs.values())
+        used = {tensor for node in nodes for tensor in node.inputs}
+        inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
+        return replace(self, nodes=nodes, inputs=inputs, outputs=outputs)
+
+    def following(self, tensors: Iterable[int]) -> set[int]:
+        """Return some tensors together with all whose values depend on theirs."""
+        found = set(tensors)
+        for node in self.nodes:
+            if node.kind not in ("SHAPE", "ZEROS_LIKE") and not found.isdisjoint(node.inputs):
+                found.update(node.outputs)
+        return found
+
+    def describe(self, node: Node) -> str:
+        """Name an operator as a viewer such as Netron shows it."""
+        return f"operator {node.number} ({node.kind}, output {self.tensors[node.outputs[0]].name!r})"
+
+
+def parse_original(data: bytes | bytearray) -> Any:
+    """Return the schema's objects of a file. Buffers are views of ``data``, also those stored after the flatbuffer."""
+    if data[4:8] != b"TFL3":
+        raise ValueError("it does not begin with TFLite's file identifier")
+    root = schema.Model.GetRootAsModel(data, 0)
+    entries = root.BuffersLength() + root.SubgraphsLength()
+    for index in range(min(root.SubgraphsLength(), _MOST_ENTRIES)):
+        entries += root.Subgraphs(index).TensorsLength() + root.Subgraphs(index).OperatorsLength()
+    if entries > _MOST_ENTRIES:
+        raise ValueError(f"it lists {entries:,} tensors and operators, and the limit is {_MOST_ENTRIES:,}")
+    model = parse(data)
+    for buffer in model.buffers:
+        if buffer.offset > 1:
+            buffer.data, buffer.offset, buffer.size = np.frombuffer(data, np.uint8, buffer.size, buffer.offset), 0, 0
+    return model
+
+
+def read_network(data: bytes | bytearray) -> Network:
+    """Read a file. The constants and scales of a ``bytearray`` are writable views of it.
+
+    Raises:
+        ConfigError: the file is corrupt, or FleetFed has built it.
+    """
+    try:
+        return _read(parse_original(data))
+    # The schema's accessors check nothing, so a corrupt file fails with any of these.
+    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, struct.error) as error:
+        raise ConfigError(f"it is not a valid .tflite file ({error}). Copy or convert the model again") from error
+
+
+def _read(model: Any) -> Network:
+    signatures = model.signatureDefs or []
+    if any(each.signatureKey == b"train_sgd" for each in signatures):
+        raise ConfigError("FleetFed has built it, but its .card file is missing. Put the card in the same directory")
+    body = model.subgraphs[0]
+    tensors = _with_owners([_stored(model, number, each) for number, each in enumerate(body.tensors)])
+    signature = next((each for each in signatures if each.subgraphIndex == 0), schema.SignatureDefT())
+    inputs = _named(body.inputs, signature.inputs, tensors)
+    outputs = _named(body.outputs, signature.outputs, tensors)
+    # A packed constant, such as a float16 kernel, takes the place of its unpacked copy.
+    packed: dict[int, int] = {}
+    nodes = []
+    for number, operator in enumerate(body.operators):
+        node = _node(model, number, operator, len(tensors))
+        if node.kind == "DEQUANTIZE" and tensors[node.inputs[0]].raw is not None:
+            packed[node.outputs[0]] = node.inputs[0]
+        elif node.outputs:
+            nodes.append(replace(node, inputs=tuple(packed.get(each, each) for each in node.inputs)))
+    return Network(tensors=tensors, nodes=nodes, inputs=inputs, outputs=outputs)
+
+
+def _stored(model: Any, number: int, tensor: Any) -> Stored:
+    name = _text(tensor.name) or str(number)
+    shape, dtype = _integers(tensor.shape), _DTYPES.get(tensor.type, _UNKNOWN)
+    if tensor.sparsity is not None:
+        dtype = _UNKNOWN
+    if dtype == _UNKNOWN:
+        return Stored(name=name, shape=shape, dtype=dtype)
+    content, raw = model.buffers[tensor.buffer].data, None
+    try:
+        if content is not None and len(content):
+            raw = np.frombuffer(content, dtype).reshape(shape)
+        grid = _grid(tensor.quantization, shape) if dtype.kind in "iu" else None
+    except ValueError as error:
+        raise ValueError(f"tensor {name!r}: {error}") from error
+    sizes = zip(_integers(tensor.shapeSignature)[1:], shape[1:], strict=False)
+    return Stored(name=name, shape=shape, dtype=dtype, raw=raw, grid=grid, is_resizable=(-1, 1) in sizes)
+
+
+def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
+    if quantization is None or quantization.scale is None or not len(quantization.scale):
+        return None
+    sizes = [1] * len(shape)
+    if len(quantization.scale) > 1:
+        # Old converters give a bias the axis of its kernel.
+        axis = min(quantization.quantizedDimension, len(shape) - 1)
+        sizes[axis] = shape[axis]
+    if not (np.isfinite(quantization.scale) & (quantization.scale >= 0)).all():
+        raise ValueError("a quantization scale is negative or not finite")
+    return Grid(quantization.scale.reshape(sizes), np.resize(quantization.zeroPoint, sizes))
+
+
+def _with_owners(tensors: Sequence[Stored]) -> list[Stored]:
+    """Mark the constants that can change without changing another. Converters store equal values only once."""
+
+    def addresses(tensor: Stored) -> list[int]:
+        arrays = tensor.raw, tensor.grid.scale if tensor.grid else None
+        return [address_of(each) for each in arrays if each is not None]
+
+    users = Counter(address for each in tensors for address in addresses(each))
+    marked = []
+    for each in tensors:
+        is_own = each.raw is not None and all(users[address] == 1 for address in addresses(each))
+        marked.append(replace(each, is_own=is_own))
+    return marked
+
+
+def _node(model: Any, number: int, operator: Any, tensors: int) -> Node:
+    code = kind_of(model, operator)
+    custom = _text(model.operatorCodes[operator.opcodeIndex].customCode)
+    is_custom = code == schema.BuiltinOperator.CUSTOM
+    inputs, outputs = _integers(operator.inputs), _integers(operator.outputs)
+    if not all(ABSENT <= each < tensors for each in inputs) or not all(0 <= each < tensors for each in outputs):
+        raise ValueError(f"operator {number} refers to a tensor that does not exist")
+    return Node(
+        number=number,
+        kind=custom if is_custom else _KINDS.get(code, f"builtin {code}"),
+        inputs=inputs,
+        outputs=outputs,
+        options=getattr(operator.builtinOptions, "__dict__", {}),
+        is_custom=is_custom,
+    )
+
+
+def _named(numbers: Any, ends: Sequence[Any] | None, tensors: Sequence[Stored]) -> dict[str, int]:
+    """Return inputs or outputs by their names in the signature, or else by the names of their tensors."""
+    listed = _integers(numbers)
+    if not listed or min(listed) < 0 or max(listed) >= len(tensors):
+        raise ValueError("an input or an output is missing")
+    named = {_text(each.name): int(each.tensorIndex) for each in ends or ()}
+    if sorted(named.values()) == sorted(listed):
+        return named
+    named = {tensors[each].name.removeprefix("serving_default_").removesuffix(":0"): each for each in listed}
+    return named if len(named) == len(listed) else {f"tensor_{each}": each for each in listed}
+
+
+def _integers(vector: Any) -> tuple[int, ...]:
+    return () if vector is None else tuple(map(int, vector))
+
+
+def _text(raw: bytes | None) -> str:
+    """Return a name that is safe to print. A converter joins the names of all fused operations, so keep the first."""
+    text = (raw or b"")[:200].decode(errors="replace").partition(";")[0]
+    return "".join(filter(str.isprintable, text))[-80:]

@@ -1,0 +1,89 @@
+"""Restore the batch normalization that a converter has folded into convolutions, and fold it again."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.importer.autodiff.graph import File, Graph
+from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.importer.layers import BIAS, KERNEL, Layer
+from fleetfed.models.importer.network import Network, Node
+from fleetfed.models.importer.program import EPSILON, NORMALIZATION, Weight
+from fleetfed.models.importer.replay import Replay
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import TensorKind
+from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+
+Floats = NDArray[np.float32]
+
+
+def can_normalize(network: Network, layer: Layer) -> bool:
+    """Return whether a layer is a convolution into whose kernel and bias a normalization can be folded."""
+    node = layer.nodes[0]
+    if node.kind not in ("CONV_2D", "DEPTHWISE_CONV_2D") or len(layer.nodes) > 1:
+        return False
+    # The statistics of a single pixel in a small batch are too noisy.
+    return layer.weights.keys() == {KERNEL, BIAS} and math.prod(network.tensors[node.outputs[0]].shape[:-1]) > 1
+
+
+def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequence[Array]]) -> dict[str, Weight]:
+    """Return the weights of a batch normalization, which changes nothing yet, for each layer that can have one.
+
+    Args:
+        network: a network with settled shapes.
+        layers: the hidden layers that learn.
+        examples: inputs like those that the network was trained on. Each has an array for each input.
+    """
+    layers = [each for each in layers if can_normalize(network, each)]
+    if not layers:
+        return {}
+    runner = _measuring(network, layers)
+    sums: dict[str, NDArray[np.float64]] = {}
+    for example in examples:
+        feeds = {str(at): np.asarray(values, np.float32).reshape(1, -1) for at, values in enumerate(example)}
+        with silent_stderr():
+            outputs = runner(**feeds)
+        for name, pixels in outputs.items():
+            moments = np.array([pixels.mean(0, np.float64), np.square(pixels).mean(0, np.float64)])
+            sums[name] = sums.get(name, 0) + moments
+    weights = {}
+    for layer in layers:
+        mean, squares = sums[layer.name] / len(examples)
+        variance = np.maximum(squares - mean**2, 0).astype(np.float32)
+        weights[f"{layer.name}/gamma"] = Weight(np.sqrt(variance + np.float32(EPSILON)))
+        weights[f"{layer.name}/beta"] = Weight(mean.astype(np.float32))
+        weights[f"{layer.name}/moving_mean"] = Weight(mean.astype(np.float32), TensorKind.MEAN)
+        weights[f"{layer.name}/moving_variance"] = Weight(variance, TensorKind.VARIANCE)
+    return weights
+
+
+def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
+    """Return a function that computes each layer's pixels before the activation, for one example."""
+    file, names, measured = File(), {layer.nodes[0].number: layer.name for layer in layers}, {}
+    graph = Graph(file)
+
+    def measure(node: Node, y: Tensor) -> Tensor:
+        if node.number in names:
+            measured[names[node.number]] = y.reshape(-1, y.shape[-1]).value
+        return y
+
+    replay = Replay(network, graph, before_activation=measure)
+    for at, number in enumerate(network.inputs.values()):
+        size = math.prod(network.tensors[number].shape)
+        replay.feed({number: Tensor.of(graph, graph.input(str(at), (size,), batched=True))})
+    replay.compute(layer.nodes[0].outputs[0] for layer in layers)
+    graph.add_signature("measure", list(graph.inputs), measured)
+    with silent_stderr():
+        return make_interpreter(model_content=file.encode()).get_signature_runner()
+
+
+def fold(layer: Layer, kernel: Floats, bias: Floats, weights: Mapping[str, Floats]) -> tuple[Floats, Floats]:
+    """Return the kernel and the bias that compute a layer together with its normalization in ``weights``."""
+    gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"] for role in NORMALIZATION)
+    factor = gamma / np.sqrt(variance + np.float32(EPSILON))
+    return kernel * np.expand_dims(factor, layer.filter_axes(kernel)), (bias - mean) * factor + beta

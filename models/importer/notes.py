@@ -1,0 +1,64 @@
+"""Tell the user what an import has chosen, and what the converter has removed from the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fleetfed.models.importer.interface import End, last_operator
+from fleetfed.models.importer.layers import BIAS, KERNEL, Layer
+from fleetfed.models.importer.network import Network
+from fleetfed.models.importer.normalization import can_normalize
+from fleetfed.models.importer.options import ImportOptions
+from fleetfed.shared.model.card import ModelCard, Task
+
+
+def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard) -> Iterator[str]:
+    """Yield notes on the optimizer, and on what does not learn as it did in the source model."""
+    assert card.optimizer is not None
+    yield (
+        f"{card.parameters:,} weights in {_layers(len(layers))} learn by Adam at a rate of "
+        f"{card.optimizer.learning_rate:g}, each filter relative to its length. The file has lost dropout and "
+        "regularizers; set weight_decay if the model overfits."
+    )
+    if card.statistics:
+        yield f"Batch normalization is restored in {_layers(len(card.statistics) // 2)}, from the examples."
+    elif any(can_normalize(network, each) for each in layers[:-1]):
+        yield (
+            "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
+            "its original training data restore it (--examples), and it then adapts better."
+        )
+    without_bias = [each for each in layers if KERNEL in each.weights and BIAS not in each.weights]
+    if without_bias:
+        yield (
+            f"No bias learns in {_layers(len(without_bias))}, such as {without_bias[0].name}. A converter drops or "
+            "merges biases that are all zero, so train the model a little before you convert it."
+        )
+
+
+def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, options: ImportOptions) -> Iterator[str]:
+    """Yield notes on the values that the model takes and returns."""
+    for each, number in zip(card.inputs, network.inputs.values(), strict=True):
+        is_image = len(each.shape) == 3 and each.shape[-1] in (1, 3)
+        if network.tensors[number].grid is not None:
+            note = f"Input {each.name} takes real values from {each.range[0]:.4g} to {each.range[1]:.4g}, not integers."
+            if is_image and -4 < each.range[0] < -0.25:
+                note += " Devices scale pixels to 0 to 1, so center them in data.processing."
+            yield note
+        elif is_image and not each.range:
+            yield (
+                f"The file does not give the range of input {each.name}, so devices scale bytes to 0 to 1. If the "
+                "model takes 0 to 255, set --input-range 0 255."
+            )
+    for end in ends:
+        output, stored = end.output, network.tensors[end.tensor]
+        is_guess = options.y is None and not options.task and not output.autoencodes
+        if output.task is Task.REGRESSION and is_guess and output.shape[-1] > 1:
+            yield f"Output {output.name} learns as a regression. If it holds class scores, set --task classification."
+        last = last_operator(network, end.tensor)
+        if not output.classes and last is not None and network.tensors[last.outputs[0]].grid is not None:
+            low, high = network.tensors[last.outputs[0]].limits
+            yield f"The original file, and so `model export --into`, limits {stored.name!r} to {low:.4g} to {high:.4g}."
+
+
+def _layers(count: int) -> str:
+    return "1 layer" if count == 1 else f"{count} layers"

@@ -1,0 +1,109 @@
+"""The loss and the metric of a batch, as Keras computes them. `fleetfed.shared.model.feeds` names the inputs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from fleetfed.models.importer.autodiff import functions as f
+from fleetfed.models.importer.autodiff.graph import Graph, options
+from fleetfed.models.importer.autodiff.products import one_hot
+from fleetfed.models.importer.autodiff.tensor import Tensor, total
+from fleetfed.models.importer.program import Program
+from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
+from fleetfed.shared.wire.metric import Metric
+
+
+class Objective:
+    """Adds the inputs for targets and sample weights to a graph, and compares scores with them.
+
+    Args:
+        program: the model.
+        graph: the graph, which has the model's inputs already.
+
+    Attributes:
+        weights: each example's weight, shape (n,). It is 0 for the padding of a short batch.
+    """
+
+    def __init__(self, program: Program, graph: Graph) -> None:
+        def feed(name: str, shape: tuple[int, ...], dtype: str = "float32") -> Tensor:
+            return Tensor.of(graph, graph.input(name, shape, dtype, batched=True))
+
+        self._outputs = program.outputs
+        self._targets: dict[str, Tensor] = {}
+        for output in program.outputs:
+            if output.task is Task.RECONSTRUCTION:
+                self._targets[output.name] = Tensor.of(graph, graph.inputs[program.inputs[0].name])
+        for name, output in target_feeds(program.outputs).items():
+            self._targets[output.name] = feed(name, output.target_shape or (), output.target_dtype)
+        self._step_weights: Mapping[str, Tensor] = {
+            output.name: feed(name, output.steps) for name, output in weight_feeds(program.outputs).items()
+        }
+        self.weights = feed("w", ())
+
+    def losses(self, scores: Sequence[Tensor]) -> Tensor:
+        """Return each example's loss, summed over the outputs, shape (n,). `weights` is not applied yet."""
+        losses = []
+        for output, each in zip(self._outputs, scores, strict=True):
+            loss = _loss(output, each, self._targets[output.name])
+            if output.name in self._step_weights:
+                loss = loss * self._step_weights[output.name].reshape(*loss.shape[:-1], 1)
+            losses.append(_means(loss))
+        return sum(losses[1:], losses[0])
+
+    def evaluation(self, scores: Sequence[Tensor]) -> dict[str, Tensor]:
+        """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
+        weighted = self.losses(scores) * self.weights
+        if metric_of(self._outputs) is Metric.LOSS:
+            return {"loss": scalar_sum(weighted), "score": scalar_sum(weighted)}
+        (output,) = self._outputs
+        metric = _means(_metric(output, scores[0], self._targets[output.name]))
+        return {"loss": scalar_sum(weighted), "score": scalar_sum(metric * f.step(self.weights))}
+
+
+def scalar_sum(vector: Tensor) -> Tensor:
+    """Return the sum of a vector as a tensor without axes, and without a gradient."""
+    return vector.apply("SUM", vector.graph.integers([0]), shape=(), options=options("Reducer"))
+
+
+def _is_binary(output: Output) -> bool:
+    return output.task is Task.MULTI_LABEL or output.shape[-1] == 1
+
+
+def as_output(output: Output, scores: Tensor) -> Tensor:
+    """Return what inference returns for the scores of an output."""
+    if not output.probabilities:
+        return scores
+    return f.sigmoid(scores) if _is_binary(output) else f.softmax(scores)
+
+
+def _loss(output: Output, scores: Tensor, target: Tensor) -> Tensor:
+    if not output.classes:
+        return f.square(scores - _as_float(target, scores))
+    if _is_binary(output):
+        return f.softplus(scores) - scores * _as_float(target, scores)
+    return -total(f.log_softmax(scores) * one_hot(target, output.classes), [-1])
+
+
+def _metric(output: Output, scores: Tensor, target: Tensor) -> Tensor:
+    """Return 1 for each right answer and 0 for each wrong one, or the absolute errors."""
+    if not output.classes:
+        return f.absolute(scores - _as_float(target, scores))
+    if _is_binary(output):
+        return 1.0 - f.absolute(f.step(scores) - f.step(_as_float(target, scores) - 0.5))
+    rows = scores.reshape(-1, output.classes)
+    as_int32 = options("ArgMax", outputType=2)
+    best = rows.apply("ARG_MAX", rows.graph.integers(1), shape=rows.shape[:1], options=as_int32, dtype="int32")
+    wrong = f.step(f.absolute(_as_float(best, best) - _as_float(target, best)))
+    return 1.0 - wrong.reshape(*target.shape)
+
+
+def _as_float(values: Tensor, like: Tensor) -> Tensor:
+    if values.stored.dtype != "float32":
+        values = values.apply("CAST", shape=values.shape)
+    return values.reshape(*like.shape)
+
+
+def _means(values: Tensor) -> Tensor:
+    """Return the mean of each example's values, shape (n,)."""
+    rows = values.reshape(values.shape[0], -1)
+    return total(rows, [1]).reshape(-1) * (1 / rows.shape[1])

@@ -1,0 +1,71 @@
+"""The options of an import."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fleetfed.models.builder.assembly import DEFAULT_BATCH, check_options
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard, Task
+
+_TASKS = (Task.CLASSIFICATION, Task.MULTI_LABEL, Task.REGRESSION, Task.RECONSTRUCTION)
+_MOST_CLASSES = 65_536
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportOptions:
+    """What to train in an ordinary .tflite, and how to describe it.
+
+    Attributes:
+        examples: inputs like those that the model was trained on, as a path or as arrays. They restore batch
+            normalization. None if there are none.
+        last_layers: how many layers at the end learn; 0 for all.
+        classes: the number of classes of a new head; 0 to keep the head.
+        add_classes: the number of classes to append to the head, whose weights stay.
+        outputs: the tensors to train up to, by name or number; empty for the file's outputs.
+        card: the card of an inference-only export, whose descriptions of inputs and classes are kept; or None.
+        name, batch, class_names, task, y, clip, frozen, input_range, input_unit, columns: as for
+            `fleetfed.models.builder.build`.
+
+    Raises:
+        ConfigError: an option is out of range, or contradicts another.
+    """
+
+    name: str
+    examples: Any = None
+    last_layers: int = 0
+    classes: int = 0
+    add_classes: int = 0
+    outputs: Sequence[str] = ()
+    card: ModelCard | None = None
+    batch: int = DEFAULT_BATCH
+    class_names: Sequence[str] = ()
+    task: str = ""
+    y: Any = None
+    clip: bool = False
+    frozen: str = "float32"
+    input_range: tuple[float, float] | None = None
+    input_unit: str = ""
+    columns: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        check_options(self.batch, self.frozen, self.input_range)
+        if self.task and self.task not in _TASKS:
+            raise ConfigError(f"`task` must be one of {', '.join(_TASKS)}, not {self.task!r}")
+        if self.last_layers < 0:
+            raise ConfigError(f"`last_layers` must not be negative, got {self.last_layers}")
+        if self.classes and not 2 <= self.classes <= _MOST_CLASSES:
+            raise ConfigError(f"`classes` must be between 2 and {_MOST_CLASSES:,}, not {self.classes}")
+        if not 0 <= self.add_classes <= _MOST_CLASSES:
+            raise ConfigError(f"`add_classes` must be between 0 and {_MOST_CLASSES:,}, not {self.add_classes}")
+        if self.classes and self.add_classes:
+            raise ConfigError("`classes` replaces the head and `add_classes` keeps it. Use only one of them")
+        if self.has_new_head and self.task in (Task.REGRESSION, Task.RECONSTRUCTION):
+            raise ConfigError(f"a head with classes cannot have the task {self.task}. Omit `task`")
+
+    @property
+    def has_new_head(self) -> bool:
+        """Whether the last layer is replaced or gets more classes."""
+        return bool(self.classes or self.add_classes)

@@ -1,0 +1,94 @@
+"""Run the original file in the TFLite runtime, as an application does."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fleetfed.models.builder.flatfile import needed_operators
+from fleetfed.models.export.compare import quantized, real_values
+from fleetfed.models.export.graph import encode
+from fleetfed.models.importer.network import Network, parse_original
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+
+
+class Original:
+    """The operators of a file that compute some tensors. What follows them may be unknown to the runtime.
+
+    Args:
+        data: the file.
+        network: its network, or a part of it.
+        tensors: the numbers of the tensors to return.
+
+    Raises:
+        ConfigError: the runtime rejects the file.
+    """
+
+    def __init__(self, data: bytes, network: Network, tensors: Collection[int]) -> None:
+        self._inputs = list(network.inputs.values())
+        try:
+            with silent_stderr():
+                content = _shortened(data, self._inputs, list(tensors))
+                self._interpreter = make_interpreter(model_content=content, delegate=False)
+                self._interpreter.allocate_tensors()
+        except (ValueError, RuntimeError) as error:
+            raise _rejected(error) from error
+
+    def run(self, example: Sequence[Array]) -> dict[int, Array]:
+        """Return the tensors for one example, which has an array for each input. Real values go in and come out."""
+        interpreter = self._interpreter
+        try:
+            interpreter.reset_all_variables()
+            for detail, values in zip(interpreter.get_input_details(), example, strict=True):
+                interpreter.set_tensor(detail["index"], quantized(values, detail).reshape(detail["shape"]))
+            interpreter.invoke()
+            return {int(detail["index"]): self._read(detail) for detail in interpreter.get_output_details()}
+        except (ValueError, RuntimeError) as error:
+            raise _rejected(error) from error
+
+    def _read(self, detail: dict[str, Any]) -> Array:
+        if not np.prod(detail["shape"]):
+            return np.empty(detail["shape"], detail["dtype"])
+        values: Array = self._interpreter.get_tensor(detail["index"])
+        return real_values(values, detail) if detail["quantization"][0] else values
+
+
+def settled(network: Network, computed: dict[int, Array], varying: Collection[int]) -> Network:
+    """Return a network with the shapes that a run has shown, in which all that does not vary is a constant.
+
+    Converters leave shapes open that depend on the batch size, and compute them with operators.
+
+    Args:
+        network: the network that ran.
+        computed: the output of each operator, from `Original.run`.
+        varying: the tensors that depend on an input or on a weight of a layer.
+    """
+    tensors = list(network.tensors)
+    for number, values in computed.items():
+        tensors[number] = replace(tensors[number], shape=values.shape)
+        if number not in varying:
+            tensors[number] = replace(tensors[number], raw=values, dtype=values.dtype, grid=None, is_own=False)
+    return replace(network, tensors=tensors)
+
+
+def _shortened(data: bytes, inputs: list[int], outputs: list[int]) -> bytes:
+    model = parse_original(data)
+    body = model.subgraphs[0]
+    body.inputs, body.outputs = inputs, outputs
+    body.operators = needed_operators([each for each in body.operators if each.outputs is not None], outputs)
+    codes: dict[int, int] = {}
+    for operator in body.operators:
+        operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
+    model.operatorCodes = [model.operatorCodes[old] for old in codes]
+    model.subgraphs, model.signatureDefs, model.metadata = [body], None, None
+    return encode(model)
+
+
+def _rejected(error: Exception) -> ConfigError:
+    reason = "".join(filter(str.isprintable, str(error).replace("\n", " ")))[:300].strip()
+    return ConfigError(f"the TFLite runtime cannot run it ({reason}). Copy or convert the model again")

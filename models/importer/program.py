@@ -1,0 +1,100 @@
+"""What `signatures` needs to know about a model: its weights and its forward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.importer.autodiff.functions import rsqrt
+from fleetfed.models.importer.autodiff.graph import Graph
+from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.shared.model.card import Input, Output, TensorKind
+
+EPSILON: Final = 1e-3
+"""Of batch normalization, as in Keras."""
+NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
+"""The roles of a batch normalization's weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class Weight:
+    """One tensor of the weight table, with its first values."""
+
+    values: NDArray[np.float32]
+    kind: TensorKind = TensorKind.TRAINED
+
+
+class Variables:
+    """The weights as one forward pass reads them. This is the form for inference.
+
+    Attributes:
+        graph: the graph that gets the operators.
+    """
+
+    def __init__(self, graph: Graph, weights: Mapping[str, Weight]) -> None:
+        self.graph = graph
+        self._weights = weights
+        self._places = {name: place for place, name in enumerate(weights)}
+
+    def read(self, name: str) -> Tensor:
+        """Return a weight. A forward pass must read each weight only once."""
+        return self.load("w", name)
+
+    def normalize(self, layer: str, x: Tensor) -> Tensor:
+        """Apply the batch normalization whose weights are ``layer/gamma`` and so on to the last axis."""
+        gamma, beta, mean, variance = (self.read(f"{layer}/{role}") for role in NORMALIZATION)
+        factor = gamma * rsqrt(variance + EPSILON)
+        return x * factor + (beta - mean * factor)
+
+    def variable(self, letter: str, name: str) -> str:
+        """Name the variable of a weight (w), of its anchor (a), or of an optimizer's slot (f or s)."""
+        return f"{letter}{self._places[name]:03}"
+
+    def load(self, letter: str, name: str) -> Tensor:
+        """Return the current value of a `variable`."""
+        return Tensor.of(self.graph, self.graph.read(self.variable(letter, name), self._weights[name].values.shape))
+
+
+Forward = Callable[[Variables, Mapping[str, Tensor]], Sequence[Tensor]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Base:
+    """A frozen base whose outputs devices cache.
+
+    Attributes:
+        size: the number of features of one example.
+        inputs: the names of the inputs that the rest of the model or the loss takes in addition.
+        features: maps the inputs, by name, to the features of shape (n, size).
+    """
+
+    size: int
+    inputs: tuple[str, ...]
+    features: Callable[[Graph, Mapping[str, Tensor]], Tensor]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Program:
+    """A model that is written with the primitives of `autodiff`.
+
+    Attributes:
+        inputs, outputs: as in the card.
+        weights: the weight table, by name.
+        forward: maps the inputs, by name, to the scores of each output, of shape (n, *shape). Scores are logits where
+            the output has probabilities. With a base, it may be given `FEATURES` and `Base.inputs` instead.
+        base: the frozen base, or None.
+    """
+
+    inputs: tuple[Input, ...]
+    outputs: tuple[Output, ...]
+    weights: Mapping[str, Weight]
+    forward: Forward
+    base: Base | None = None
+
+    def first_weights(self) -> NDArray[np.float32]:
+        """Return the first values of all weights as a flat vector."""
+        return np.concatenate([each.values.reshape(-1) for each in self.weights.values()])

@@ -1,0 +1,126 @@
+"""Compute a network in float32, for any number of examples, by the rule of each operator."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Final
+
+import numpy as np
+from ai_edge_litert.schema_py_generated import ActivationFunctionType as Activation
+
+from fleetfed.models.importer.autodiff.functions import clip, tanh
+from fleetfed.models.importer.autodiff.graph import Graph
+from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor
+from fleetfed.models.importer.network import LSTM, Network, Node
+from fleetfed.models.importer.rules import RULES, Call
+from fleetfed.shared.errors import ConfigError
+
+_ACTIVATION_LIMITS: Final = {
+    Activation.RELU: (0.0, math.inf),
+    Activation.RELU6: (0.0, 6.0),
+    Activation.RELU_N1_TO_1: (-1.0, 1.0),
+}
+_SATURATING: Final = frozenset(
+    {"ADD", "SUB", "MUL", "DIV", "SQUARED_DIFFERENCE", "MEAN", "SUM", "QUANTIZE", "PRELU", "LEAKY_RELU", "HARD_SWISH"}
+    | {"RELU", "CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", "BATCH_MATMUL"}
+)
+"""The operators whose results can leave the range of a quantized output."""
+
+
+class Replay:
+    """One forward pass through a network.
+
+    Each quantized tensor is clipped to its range. A quantizer drops a ReLU whose work the range does. Clipping also
+    keeps the ranges valid for the trained weights, so that they can be written back without calibration.
+
+    Args:
+        network: a network with settled shapes.
+        graph: the graph that gets the operators.
+        weight: returns a tensor that is trained, by its number; None for all others.
+        before_activation: may change the result of an operator before its fused activation.
+        unclipped: the tensors that may leave their quantized range.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        graph: Graph,
+        *,
+        weight: Callable[[int], Tensor | None] = lambda _: None,
+        before_activation: Callable[[Node, Tensor], Tensor] = lambda _, y: y,
+        unclipped: Collection[int] = (),
+    ) -> None:
+        self._network = network
+        self._graph = graph
+        self._weight = weight
+        self._before_activation = before_activation
+        self._unclipped = unclipped
+        self._known: dict[int, Tensor] = {}
+
+    def feed(self, given: Mapping[int, Tensor]) -> None:
+        """Set tensors by their numbers. Each has the examples along its first axis, in any shape of the right size."""
+        for number, x in given.items():
+            stored = self._network.tensors[number]
+            if x.stored.dtype != "float32":
+                x = x.apply("CAST", shape=x.shape)
+            if number in self._network.inputs.values():
+                x = clip(x, *stored.limits)
+            self._known[number] = x.reshape(-1, *stored.shape)
+
+    def compute(self, tensors: Iterable[int]) -> list[Tensor]:
+        """Run the operators between the known tensors and these, and return them in the shape (n, *shape).
+
+        Raises:
+            ConfigError: an operator has a form that its rule does not cover.
+        """
+        numbers, nodes = list(tensors), []
+        wanted = set(numbers)
+        for node in reversed(self._network.nodes):
+            missing = wanted.intersection(node.outputs).difference(self._known)
+            if missing and not self._network.is_constant(node.outputs[0]):
+                wanted.update(node.inputs)
+                nodes.append(node)
+        for node in reversed(nodes):
+            self._known.update(zip(node.outputs, self.run(node), strict=True))
+        return [self._known[each] for each in numbers]
+
+    def run(self, node: Node) -> list[Tensor]:
+        """Return the outputs of one operator whose inputs are known."""
+        try:
+            results = RULES[node.kind](Call(self._network, node), *map(self._get, node.inputs))
+            listed = results if isinstance(results, list) else [results]
+            return [self._finish(node, number, y) for number, y in zip(node.outputs, listed, strict=True)]
+        except ValueError as error:
+            raise ConfigError(
+                f"{self._network.describe(node)} is not supported, because {error}. Train the model up to an earlier "
+                f"tensor with --output, such as {node.inputs[0]}"
+            ) from error
+
+    def _get(self, number: int) -> Tensor | None:
+        if number not in self._known and self._network.is_constant(number):
+            tensor = self._weight(number)
+            if tensor is None:
+                tensor = Tensor.of(self._graph, np.clip(self._network.values(number), -HUGE, HUGE, dtype=np.float32))
+            self._known[number] = tensor.reshape(1, *self._network.tensors[number].shape)
+        return self._known.get(number)
+
+    def _finish(self, node: Node, number: int, y: Tensor) -> Tensor:
+        """Give a result its shape, and apply its fused activation and its quantized range."""
+        stored = self._network.tensors[number]
+        y = y.reshape(-1, *stored.shape)
+        if y.shape[0] != (self._graph.examples if y.stored.batched else 1):
+            raise ValueError(f"its output does not have the shape {stored.shape}")
+        y = self._before_activation(node, y)
+        activation = (
+            Activation.NONE if node.kind == LSTM else node.options.get("fusedActivationFunction", Activation.NONE)
+        )
+        if activation == Activation.TANH:
+            y = tanh(y)
+        low, high = _ACTIVATION_LIMITS.get(activation, (-math.inf, math.inf))
+        if node.kind in _SATURATING and number not in self._unclipped:
+            low, high = max(low, stored.limits[0]), min(high, stored.limits[1])
+        elif node.kind in _SATURATING and stored.limits[0] == 0:
+            low = 0.0
+        # A quantizer rounds the range of a ReLU6, which has a faster operator.
+        return clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)

@@ -1,0 +1,186 @@
+"""Dense layers, convolutions, embeddings, pooling and resizing. Images are (n, batch, height, width, channels)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import reduce
+
+import numpy as np
+from ai_edge_litert.schema_py_generated import Padding
+
+from fleetfed.models.importer.autodiff.functions import maximum
+from fleetfed.models.importer.autodiff.graph import options
+from fleetfed.models.importer.autodiff.products import Window, convolve, flip, look_up, matmul
+from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
+from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor, spread, total
+from fleetfed.models.importer.rules.table import Call, aligned, axis_of, rule
+
+
+def dense(x: Tensor, kernel: Tensor, bias: Tensor | None) -> Tensor:
+    """Multiply rows of inputs by a kernel of shape (units, inputs), and add a bias. Return (rows, units)."""
+    product = matmul(x.reshape(-1, kernel.shape[1]), kernel, transpose_b=True)
+    return product if bias is None else product + bias.reshape(-1)
+
+
+@rule("FULLY_CONNECTED")
+def fully_connected(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> Tensor:
+    if call["weightsFormat"]:
+        raise ValueError("its weights are shuffled")
+    if kernel.shape[0] == 1:
+        return dense(x, _shared(kernel), bias)
+    # Converters also use this operator for a product of two activations.
+    product = matmul(x.reshape(x.shape[0], -1, kernel.shape[2]), kernel, transpose_b=True)
+    return product if bias is None else product + bias.reshape(bias.shape[0], 1, -1)
+
+
+@rule("BATCH_MATMUL")
+def batch_matmul(call: Call, a: Tensor, b: Tensor) -> Tensor:
+    if math.prod(b.shape[:-2]) == 1 and not call["adjX"]:
+        return matmul(a.reshape(-1, a.shape[-1]), b.reshape(*b.shape[-2:]), transpose_b=call["adjY"])
+    return matmul(*aligned(a, b), transpose_a=call["adjX"], transpose_b=call["adjY"])
+
+
+@rule("CONV_2D")
+def conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> Tensor:
+    kernel = _shared(kernel)
+    filters, *size, channels = kernel.shape
+    window = _window(call, size)
+    x = _padded(call, x, window)
+    groups = x.shape[3] // channels
+    # XNNPACK runs a product with weights that change, but not such a convolution.
+    if size == [1, 1] and groups == 1 and kernel.stored.content is None:
+        x = cut(x, [slice(None), *(slice(None, None, stride) for stride in window.strides)])
+        return dense(x, kernel.reshape(filters, channels), bias)
+    if groups == 1:
+        return convolve(x, kernel, bias, window)
+    parts, each = [], filters // groups
+    for group in range(groups):
+        image = cut_axis(x, 3, group * channels, (group + 1) * channels)
+        parts.append(convolve(image, cut_axis(kernel, 0, group * each, (group + 1) * each), None, window))
+    return concatenate(parts, 3) if bias is None else concatenate(parts, 3) + bias.reshape(-1)
+
+
+@rule("DEPTHWISE_CONV_2D")
+def depthwise_conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> Tensor:
+    kernel = _shared(kernel)
+    window = _window(call, kernel.shape[1:3])
+    x = _padded(call, x, window)
+    if x.shape[3] == 1:
+        return convolve(x, transpose(kernel, 3, 1, 2, 0), bias, window)
+    repeated = spread(x.reshape(x.size, 1), (x.size, kernel.shape[3] // x.shape[3]))
+    return convolve(repeated.reshape(*x.shape[:3], -1), kernel, bias, window, depthwise=True)
+
+
+@rule("TRANSPOSE_CONV")
+def transpose_conv(call: Call, _: Tensor, kernel: Tensor, x: Tensor, bias: Tensor | None = None) -> Tensor:
+    kernel, x = _shared(kernel), x.reshape(-1, *x.shape[2:])
+    window, widths = _window(call, kernel.shape[1:3]), []
+    for axis, wanted in enumerate(call.shape()[1:3]):
+        cropped = max(window.span(axis, x.shape[axis + 1]) - wanted, 0) // 2
+        x = dilate(x, axis + 1, window.strides[axis])
+        widths.append((window.size[axis] - 1 - cropped, wanted + cropped - x.shape[axis + 1]))
+    return convolve(pad(x, [(0, 0), *widths, (0, 0)]), flip(kernel), bias, Window(window.size))
+
+
+@rule("GATHER")
+def gather(call: Call, x: Tensor, indices: Tensor) -> Tensor:
+    if call["batchDims"]:
+        raise ValueError("it has batch dimensions")
+    if call.network.values(call.node.inputs[1]) is not None:
+        return take(x, axis_of(x, call["axis"]), call.constant(1))
+    if axis_of(x, call["axis"]) != 1:
+        raise ValueError("it computes its indices, and they are not rows of a table")
+    return embedding_lookup(call, indices, x)
+
+
+@rule("EMBEDDING_LOOKUP")
+def embedding_lookup(call: Call, indices: Tensor, table: Tensor) -> Tensor:
+    return look_up(_shared(table).reshape(table.shape[1], -1), indices)
+
+
+@rule("MAX_POOL_2D")
+def max_pool(call: Call, x: Tensor) -> Tensor:
+    if not x.learns:
+        return _builtin_pool(call, x)
+    window = _window(call, (call["filterHeight"], call["filterWidth"]))
+    x = _padded(call, x, window, -HUGE)
+    # Columns come first, so that a tie goes to the first pixel in reading order, as in TensorFlow.
+    for axis in (1, 0):
+        stride = window.strides[axis]
+        length = call.shape()[axis + 1] * stride
+        x = reduce(maximum, [cut_axis(x, axis + 1, at, at + length, stride) for at in range(window.size[axis])])
+    return x
+
+
+@rule("AVERAGE_POOL_2D")
+def average_pool(call: Call, x: Tensor) -> Tensor:
+    if not x.learns:
+        return _builtin_pool(call, x)
+    window = _window(call, (call["filterHeight"], call["filterWidth"]))
+    if call.shape()[1:3] == (1, 1) and window.size == x.shape[2:4]:
+        return total(x, [2, 3]) * (1 / math.prod(window.size))
+    # Padding does not count in a mean.
+    counts = []
+    for axis, (before, _) in enumerate(_padding(call, x, window)):
+        starts = np.arange(call.shape()[axis + 1]) * window.strides[axis] - before
+        counts.append(np.minimum(starts + window.size[axis], x.shape[axis + 2]) - np.maximum(starts, 0))
+    ones = Tensor.of(x.graph, np.ones((1, *window.size, x.shape[4])))
+    return convolve(_padded(call, x, window), ones, None, window, depthwise=True) * (1 / np.outer(*counts))[..., None]
+
+
+def _builtin_pool(call: Call, x: Tensor) -> Tensor:
+    """Pool with the original operator, which is faster but has no gradient."""
+    images, copied = x.reshape(-1, *x.shape[2:]), options("Pool2D", **call.node.options)
+    copied.fusedActivationFunction = 0
+    return images.apply(call.node.kind, shape=(images.shape[0], *call.shape()[1:]), options=copied)
+
+
+@rule("RESIZE_NEAREST_NEIGHBOR")
+def resize_nearest(call: Call, x: Tensor, _: Tensor) -> Tensor:
+    for axis in (2, 3):
+        nearest = np.floor(_source_positions(call, x, axis) + 0.5 * call["alignCorners"])
+        x = take(x, axis, np.minimum(nearest, x.shape[axis] - 1).astype(int))
+    return x
+
+
+@rule("RESIZE_BILINEAR")
+def resize_bilinear(call: Call, x: Tensor, _: Tensor) -> Tensor:
+    for axis in (2, 3):
+        positions = np.clip(_source_positions(call, x, axis) - 0.5 * call["halfPixelCenters"], 0, x.shape[axis] - 1)
+        share = (positions % 1).reshape(-1, *[1] * (4 - axis))
+        below, above = np.floor(positions).astype(int), np.ceil(positions).astype(int)
+        x = take(x, axis, below) * (1 - share) + take(x, axis, above) * share
+    return x
+
+
+def _source_positions(call: Call, x: Tensor, axis: int) -> np.ndarray:
+    """Return where each resized pixel lies in the image, in float32 as in the runtimes."""
+    old, new = x.shape[axis], call.shape()[axis - 1]
+    scale = (old - 1) / (new - 1) if call["alignCorners"] and new > 1 else old / new
+    return (np.arange(new, dtype=np.float32) + np.float32(0.5 * call["halfPixelCenters"])) * np.float32(scale)
+
+
+def _shared(weight: Tensor) -> Tensor:
+    """Return a weight in its original shape."""
+    if weight.shape[0] != 1:
+        raise ValueError("its weights depend on the model's input")
+    return weight.reshape(*weight.shape[1:])
+
+
+def _window(call: Call, size: Sequence[int]) -> Window:
+    dilations = call["dilationHFactor"] or 1, call["dilationWFactor"] or 1
+    return Window(tuple(size), (call["strideH"], call["strideW"]), dilations)
+
+
+def _padding(call: Call, x: Tensor, window: Window) -> list[tuple[int, int]]:
+    """Return the padding before and after the rows, and before and after the columns."""
+    if call["padding"] == Padding.VALID:
+        return [(0, 0), (0, 0)]
+    missing = [max(window.span(axis, call.shape()[axis + 1]) - x.shape[axis + 2], 0) for axis in (0, 1)]
+    return [(each // 2, each - each // 2) for each in missing]
+
+
+def _padded(call: Call, x: Tensor, window: Window, value: float = 0.0) -> Tensor:
+    """Return padded images of shape (n * batch, height, width, channels)."""
+    return pad(x.reshape(-1, *x.shape[2:]), [(0, 0), *_padding(call, x, window), (0, 0)], value)

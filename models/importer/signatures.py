@@ -1,0 +1,146 @@
+"""Write a program as a trainable .tflite. `fleetfed.models.builder.signatures` documents the signatures."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.builder.assembly import with_base
+from fleetfed.models.builder.sentinels import with_sentinels
+from fleetfed.models.importer.autodiff.graph import File, Graph
+from fleetfed.models.importer.autodiff.tensor import Tensor, backward
+from fleetfed.models.importer.objective import Objective, as_output, scalar_sum
+from fleetfed.models.importer.program import Program, Variables
+from fleetfed.models.importer.training import ADAM, SGD, TrainingVariables
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind, file_fields
+from fleetfed.shared.model.optimizers import ADAM_CONSTANTS
+
+
+def write_program(
+    program: Program, *, batch: int, clip: bool, metadata: Mapping[str, bytes], **fields: Any
+) -> tuple[bytes, ModelCard]:
+    """Return a file with sentinels for weights, and its card.
+
+    Args:
+        program: the model.
+        batch: the number of examples in a training step.
+        clip: whether the training signatures can clip gradients.
+        metadata: entries for the file's metadata.
+        fields: further fields of the card, at least ``name`` and ``builder``.
+
+    Raises:
+        ConfigError: devices could not read the card.
+    """
+    shapes = {name: weight.values.shape for name, weight in program.weights.items()}
+    data, slots = with_sentinels(shapes, partial(_write, program, batch, clip, metadata))
+    kinds = tuple(weight.kind for weight in program.weights.values())
+    card = ModelCard(
+        inputs=program.inputs,
+        outputs=program.outputs,
+        batch=batch,
+        clips=clip,
+        kinds=kinds if set(kinds) != {TensorKind.TRAINED} else (),
+        **file_fields(data, slots),
+        **fields,
+    )
+    if program.base is not None:
+        card = with_base(card, data, size=program.base.size, inputs=program.base.inputs)
+    try:
+        ModelCard.decode(card.encode())
+    except RemoteProtocolError as error:
+        raise ConfigError(
+            f"it exceeds a limit of model cards ({error}). Train fewer layers, or use fewer names"
+        ) from error
+    return data, card
+
+
+def _write(
+    program: Program, batch: int, clip: bool, metadata: Mapping[str, bytes], values: Sequence[NDArray[np.float32]]
+) -> bytes:
+    file = File()
+    graph = Graph(file, None)
+    scores = _add_inference(program, graph, "infer", _feeds(program, graph))
+    _add_initializer(program, Graph(file), values)
+    if program.base is not None:
+        graph = Graph(file)
+        features = program.base.features(graph, _feeds(program, graph))
+        graph.add_signature("base", list(graph.inputs), {FEATURES: features.value})
+        graph = Graph(file, None)
+        scores = _add_inference(program, graph, "head", _feeds(program, graph, after_base=True))
+    results = Objective(program, graph).evaluation(scores)
+    graph.add_signature("evaluate", list(graph.inputs), {name: each.value for name, each in results.items()})
+    _add_training(program, Graph(file, batch), clip)
+    _add_accessors(program, file, "weights", read="w", written={"w": "wafs"})
+    _add_accessors(program, file, "slots", read="fs", written={"f": "f", "s": "s"})
+    for name, content in metadata.items():
+        file.add_metadata(name, content)
+    return file.encode()
+
+
+def _feeds(program: Program, graph: Graph, *, after_base: bool = False) -> dict[str, Tensor]:
+    """Add the model's inputs to a graph, or those that the model takes after its base."""
+    base = program.base if after_base else None
+    for each in program.inputs:
+        if base is None or each.name in base.inputs:
+            graph.input(each.name, each.shape, each.dtype, batched=True)
+    if base is not None:
+        graph.input(FEATURES, (base.size,), batched=True)
+    return {name: Tensor.of(graph, value) for name, value in graph.inputs.items()}
+
+
+def _add_inference(program: Program, graph: Graph, name: str, feeds: Mapping[str, Tensor]) -> Sequence[Tensor]:
+    scores = program.forward(Variables(graph, program.weights), feeds)
+    results = {}
+    for output, each in zip(program.outputs, scores, strict=True):
+        results[output.name if len(scores) > 1 else "scores"] = as_output(output, each).value
+    graph.add_signature(name, feeds, results)
+    return scores
+
+
+def _add_training(program: Program, graph: Graph, clip: bool) -> None:
+    feeds = _feeds(program, graph, after_base=True)
+    objective = Objective(program, graph)
+    variables = TrainingVariables(graph, program.weights, objective.weights, clip=clip)
+    losses = objective.losses(program.forward(variables, feeds))
+    shares = objective.weights * variables.real_share
+    backward(losses, shares)
+    results = {"loss": scalar_sum(losses * shares).value}
+    graph.add_signature(
+        SGD, [each for each in graph.inputs if each not in ADAM_CONSTANTS], results, variables.effects[SGD]
+    )
+    graph.add_signature(ADAM, list(graph.inputs), results, variables.effects[ADAM])
+
+
+def _letters(program: Program, name: str, letters: str) -> str:
+    """Return those of some variables that a weight has. A moving statistic has no anchor and no slots."""
+    if program.weights[name].kind is TensorKind.TRAINED:
+        return letters
+    return "w" if "w" in letters else ""
+
+
+def _add_initializer(program: Program, graph: Graph, values: Sequence[NDArray[np.float32]]) -> None:
+    variables, first = Variables(graph, program.weights), {}
+    for name, each in zip(program.weights, values, strict=True):
+        for letter in _letters(program, name, "wafs"):
+            first[variables.variable(letter, name)] = each
+    graph.add_initializer(first)
+
+
+def _add_accessors(program: Program, file: File, what: str, *, read: str, written: Mapping[str, str]) -> None:
+    """Add the getter of the variables ``read``, and the setter that copies each into the variables ``written``."""
+    getter, setter = Variables(Graph(file), program.weights), Variables(Graph(file), program.weights)
+    results, effects = {}, []
+    for name, weight in program.weights.items():
+        for letter in _letters(program, name, read):
+            results[getter.variable(letter, name)] = getter.load(letter, name).value
+            given = setter.graph.input(setter.variable(letter, name), weight.values.shape)
+            for target in _letters(program, name, written[letter]):
+                effects.append(setter.graph.assign(setter.variable(target, name), given))
+    getter.graph.add_signature(f"get_{what}", [], results)
+    count = {"count": setter.graph.integers([len(results)])}
+    setter.graph.add_signature(f"set_{what}", list(setter.graph.inputs), count, effects)

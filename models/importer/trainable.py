@@ -1,0 +1,176 @@
+"""Turn a network into a program whose chosen layers learn."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.builder.features import reason_not_to_cache
+from fleetfed.models.importer.autodiff.graph import Graph
+from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis
+from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.importer.interface import End, last_operator
+from fleetfed.models.importer.layers import BIAS, Layer, gain_of
+from fleetfed.models.importer.network import LSTM, Network, Node
+from fleetfed.models.importer.program import NORMALIZATION, Base, Program, Variables, Weight
+from fleetfed.models.importer.replay import Replay
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import FEATURES, Input, Task
+
+_PRODUCTS: Final = frozenset({"CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", LSTM})
+
+
+class Trainable:
+    """A network, and the choice of what learns in it.
+
+    Args:
+        network: a network with settled shapes.
+        inputs: the descriptions of its inputs.
+        ends: its outputs.
+        layers: the layers that learn.
+        normalizations: the weights of restored batch normalization; see `normalization.restore`.
+        gains: a factor for some tensors, which replaces that of `gain_of`.
+
+    Attributes:
+        caching: how often the frozen layers run, and why; empty if there are none.
+
+    Raises:
+        ConfigError: a weight is not finite.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        inputs: Sequence[Input],
+        ends: Sequence[End],
+        layers: Sequence[Layer],
+        *,
+        normalizations: Mapping[str, Weight],
+        gains: Mapping[int, float],
+    ) -> None:
+        self._network = network
+        self._inputs = dict(zip(inputs, network.inputs.values(), strict=True))
+        self._ends = ends
+        self._weights: dict[str, Weight] = {}
+        self._trained: dict[int, tuple[str, NDArray[np.float32]]] = {}
+        self._normalized: dict[int, str] = {}
+        for layer in layers:
+            self._add(layer, normalizations, gains)
+        self._unclipped = _unclipped_tensors(network, ends)
+        self._features, self.caching = self._find_features()
+
+    def program(self) -> Program:
+        """Return the program."""
+        return Program(
+            inputs=tuple(self._inputs),
+            outputs=tuple(end.output for end in self._ends),
+            weights=self._weights,
+            forward=self._forward,
+            base=self._base(),
+        )
+
+    def _add(self, layer: Layer, normalizations: Mapping[str, Weight], gains: Mapping[int, float]) -> None:
+        is_normalized = f"{layer.name}/beta" in normalizations
+        for role, tensor in layer.weights.items():
+            values = self._network.values(tensor)
+            if values is None or not np.isfinite(values).all():
+                raise ConfigError(f"the {role} of {self._network.describe(layer.nodes[0])} has NaN or infinity")
+            # A normalization subtracts the bias again.
+            if role == BIAS and is_normalized:
+                continue
+            gain = np.asarray(gains[tensor], np.float32) if tensor in gains else gain_of(self._network, layer, role)
+            self._trained[tensor] = f"{layer.name}/{role}", gain
+            self._weights[f"{layer.name}/{role}"] = Weight(np.atleast_1d(values / gain))
+        if is_normalized:
+            self._normalized[layer.nodes[0].number] = layer.name
+            for role in NORMALIZATION:
+                self._weights[f"{layer.name}/{role}"] = normalizations[f"{layer.name}/{role}"]
+
+    def _forward(self, variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
+        def weight(tensor: int) -> Tensor | None:
+            if tensor not in self._trained:
+                return None
+            name, gain = self._trained[tensor]
+            return variables.read(name) if (gain == 1).all() else variables.read(name) * gain
+
+        def normalize(node: Node, y: Tensor) -> Tensor:
+            return variables.normalize(self._normalized[node.number], y) if node.number in self._normalized else y
+
+        replay = Replay(
+            self._network, variables.graph, weight=weight, before_activation=normalize, unclipped=self._unclipped
+        )
+        replay.feed(self._by_number(feeds))
+        if FEATURES in feeds:
+            start = 0
+            for tensor, size in self._features.items():
+                replay.feed({tensor: cut_axis(feeds[FEATURES], 1, start, start + size)})
+                start += size
+        results = []
+        for end, scores in zip(self._ends, replay.compute(end.scores for end in self._ends), strict=True):
+            scaled = scores if end.factor == 1 else scores * end.factor
+            results.append(scaled.reshape(variables.graph.examples, *end.output.shape))
+        return results
+
+    def _by_number(self, feeds: Mapping[str, Tensor]) -> dict[int, Tensor]:
+        return {number: feeds[each.name] for each, number in self._inputs.items() if each.name in feeds}
+
+    def _taken_from_frozen_part(self) -> set[int]:
+        """Return the tensors that depend on the example, but not on a trained weight, and that the rest needs."""
+        network = self._network
+        learning = network.following(self._trained)
+        taken = {tensor for node in network.nodes if node.outputs[0] in learning for tensor in node.inputs}
+        taken.update(end.scores for end in self._ends)
+        return taken & network.following(network.inputs.values()) - learning
+
+    def _find_features(self) -> tuple[dict[int, int], str]:
+        """Return the size of each tensor that devices cache, and the text for `caching`."""
+        network = self._network
+        tensors = sorted(self._taken_from_frozen_part().difference(network.inputs.values()))
+        sizes = {tensor: math.prod(network.tensors[tensor].shape) for tensor in tensors}
+        work = _work(network.ending_at({str(each): each for each in tensors}))
+        if not work:
+            return {}, ""
+        reason = reason_not_to_cache(sum(sizes.values()), work, _work(network))
+        if reason:
+            return {}, f"The frozen base runs in every epoch, because {reason}."
+        cached = 4 * sum(sizes.values())
+        return sizes, f"The frozen base runs once per example, and devices cache {cached:,} bytes per example."
+
+    def _base(self) -> Base | None:
+        if not self._features:
+            return None
+
+        def features(graph: Graph, feeds: Mapping[str, Tensor]) -> Tensor:
+            replay = Replay(self._network, graph, unclipped=self._unclipped)
+            replay.feed(self._by_number(feeds))
+            return concatenate([each.reshape(graph.examples, -1) for each in replay.compute(self._features)], 1)
+
+        taken = self._taken_from_frozen_part()
+        if any(end.output.autoencodes or end.output.task is Task.RECONSTRUCTION for end in self._ends):
+            taken.update(self._inputs.values())
+        inputs = tuple(each.name for each, number in self._inputs.items() if number in taken)
+        return Base(size=sum(self._features.values()), inputs=inputs, features=features)
+
+
+def _unclipped_tensors(network: Network, ends: Sequence[End]) -> Collection[int]:
+    """Return the tensors that hold the scores. Clipped to their range, a very wrong answer would have no gradient."""
+    found = set()
+    for end in ends:
+        last = last_operator(network, end.scores)
+        if last is not None:
+            found |= network.following(last.outputs)
+    return found
+
+
+def _work(network: Network) -> int:
+    """Estimate the multiplications of one example."""
+    work = 0
+    for node in network.nodes:
+        if node.kind in _PRODUCTS:
+            output = network.tensors[node.outputs[0]].shape
+            work += math.prod(output[:-1]) * math.prod(network.tensors[node.inputs[1]].shape)
+    return work

@@ -1,0 +1,148 @@
+"""Write trained weights into the file that a model was imported from.
+
+Only weights and their quantization scales change, in place. The ranges of all activations stay valid, because training
+clipped to them. So no calibration data is needed, and the operators, the length and the metadata of the file stay.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.models.importer import normalization
+from fleetfed.models.importer.examples import by_input
+from fleetfed.models.importer.layers import BIAS, KERNEL, Layer, find_layers, gain_of
+from fleetfed.models.importer.network import ABSENT, Network, Stored, read_network
+from fleetfed.models.importer.origin import Origin
+from fleetfed.models.importer.original import Original
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, join
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.table import read_weights, split_weights
+
+Floats = NDArray[np.float32]
+
+
+def write_back(original: bytes, trained: bytes, card: ModelCard) -> bytes:
+    """Return the original file with the weights of a model that was imported from it.
+
+    Args:
+        original: the ordinary .tflite, exactly as it was imported.
+        trained: any version of the trainable file.
+        card: that file's card.
+
+    Raises:
+        ConfigError: the model was not imported from this file, has a new head, or has weights that are not finite.
+    """
+    origin = _origin_of(trained, card)
+    found = hashlib.sha256(original).digest()
+    if found != origin.sha256:
+        raise ConfigError(
+            f"model {card.name} was imported from a file with the SHA-256 {origin.sha256.hex()[:12]}, but this file "
+            f"has {found.hex()[:12]}. Use the file that was imported, not an earlier export"
+        )
+    if origin.has_new_head:
+        raise ConfigError(
+            f"model {card.name} has a new head, which does not fit the original file. Export without --into"
+        )
+    flat = read_weights(trained, card.table)
+    if not np.isfinite(flat).all():
+        raise ConfigError(f"model {card.name} has weights that are NaN or infinite. Export an earlier version")
+    weights = dict(zip((slot.name for slot in card.tensors), split_weights(flat, card.table), strict=True))
+    content = bytearray(original)
+    network = _imported_part(content, origin)
+    for layer in find_layers(network):
+        _store_layer(network, layer, _trained_values(network, layer, weights))
+    return bytes(content)
+
+
+def predict(file: bytes, trained: bytes, card: ModelCard, x: Array) -> Array:
+    """Return the outputs of an original or written-back file as `Model.infer` returns those of the trainable one."""
+    origin = _origin_of(trained, card)
+    runner = Original(file, _imported_part(file, origin), origin.returned)
+    runs = [runner.run(each) for each in by_input(x, card.inputs)]
+    outputs = {}
+    for output, tensor in zip(card.outputs, origin.returned, strict=True):
+        outputs[output.name] = np.stack([run[tensor].reshape(output.shape) for run in runs])
+    return join(outputs) if len(outputs) > 1 else outputs[card.output.name]
+
+
+def _origin_of(trained: bytes, card: ModelCard) -> Origin:
+    origin = Origin.of(trained) if card.signatures else None
+    if origin is None:
+        raise ConfigError(f"model {card.name} was not imported from a .tflite file. Export it without --into")
+    return origin
+
+
+def _imported_part(data: bytes | bytearray, origin: Origin) -> Network:
+    return read_network(data).ending_at({str(each): each for each in origin.outputs})
+
+
+def _trained_values(network: Network, layer: Layer, weights: Mapping[str, Floats]) -> dict[str, Floats]:
+    """Return the real values of a layer's trained weights, by role."""
+    values = {}
+    for role, tensor in layer.weights.items():
+        if f"{layer.name}/{role}" in weights:
+            learned = weights[f"{layer.name}/{role}"].reshape(network.tensors[tensor].shape)
+            values[role] = learned * gain_of(network, layer, role)
+    if f"{layer.name}/beta" in weights:
+        bias = network.values(layer.weights[BIAS])
+        assert bias is not None
+        values[KERNEL], values[BIAS] = normalization.fold(layer, values[KERNEL], bias, weights)
+    return values
+
+
+def _store_layer(network: Network, layer: Layer, values: Mapping[str, Floats]) -> None:
+    if KERNEL in values:
+        _widen_scales(network, layer, values)
+    for role, each in values.items():
+        _store(network.tensors[layer.weights[role]], each)
+
+
+def _widen_scales(network: Network, layer: Layer, values: Mapping[str, Floats]) -> None:
+    """Widen the scale of each filter that has outgrown it. An integer bias has the kernel's scale times the input's."""
+    kernel = network.tensors[layer.weights[KERNEL]]
+    bias = network.tensors[layer.input(BIAS)] if layer.input(BIAS) != ABSENT else None
+    is_coupled = bias is not None and bias.grid is not None
+    # A bias that belongs to other operators too must keep its scale, so this kernel is clipped instead.
+    if kernel.grid is None or (is_coupled and (BIAS not in values or len(layer.nodes) > 1)):
+        return
+    growth = _growth(kernel, values[KERNEL])
+    if bias is not None and bias.grid is not None:
+        # Half of the accumulator's range stays free for the sum of the products.
+        bias_growth = _growth(bias, 2 * values[BIAS])
+        growth = np.maximum(growth, bias_growth if bias_growth.size == growth.size else bias_growth.max())
+        bias.grid.scale.reshape(-1)[:] *= growth
+    kernel.grid.scale.reshape(-1)[:] *= growth
+
+
+def _growth(tensor: Stored, values: Floats) -> Floats:
+    """Return the factor, at least 1, by which each scale of a tensor must grow to hold some values."""
+    assert tensor.grid is not None
+    scale, zero = np.maximum(tensor.grid.scale.astype(np.float64), 1e-38), tensor.grid.zero
+    low, high = _integer_limits(tensor)
+    # Rounding absorbs an excess of up to half a step.
+    needed = np.maximum(values / (high - zero + 0.5), values / (low - zero - 0.5)) / scale
+    others = tuple(axis for axis, size in enumerate(scale.shape) if size == 1)
+    growth: Floats = np.maximum(needed.max(others), 1).astype(np.float32).reshape(-1)
+    return growth
+
+
+def _store(tensor: Stored, values: Floats) -> None:
+    assert tensor.raw is not None
+    if tensor.grid is None:
+        largest = np.finfo(tensor.dtype).max
+        tensor.raw[...] = np.clip(values, -largest, largest)
+        return
+    steps = np.rint(values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38))
+    tensor.raw[...] = np.clip(steps + tensor.grid.zero, *_integer_limits(tensor))
+
+
+def _integer_limits(tensor: Stored) -> tuple[float, float]:
+    """Return the range of stored weights. The int8 kernels of the runtimes assume that -128 does not occur."""
+    integers = np.iinfo(tensor.dtype)
+    largest = min(float(integers.max), 2.0**53)
+    return (-largest if integers.min else 0.0), largest

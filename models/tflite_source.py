@@ -1,0 +1,89 @@
+"""Take a .tflite file wherever a model is expected. An ordinary one is imported, and one with a card is not."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+from fleetfed.models.builder.assembly import DEFAULT_BATCH, BuiltModel
+from fleetfed.models.builder.names import valid_name
+from fleetfed.models.importer.isolation import import_model
+from fleetfed.models.importer.options import ImportOptions
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.system import extras
+from fleetfed.shared.wire import limits
+
+
+def is_tflite(source: str | Path) -> bool:
+    """Return whether a model's name refers to a .tflite file."""
+    return Path(source).suffix == ".tflite"
+
+
+def is_ordinary(source: str | Path) -> bool:
+    """Return whether a model's name refers to an existing .tflite file without a card."""
+    path = Path(source)
+    return is_tflite(path) and path.is_file() and not path.with_suffix(".card").exists()
+
+
+def build(path: Path, **options: Any) -> BuiltModel:
+    """Return a trainable model for a .tflite file.
+
+    A trainable file with a card is returned as it is. The card of an inference-only export describes the new model.
+
+    Args:
+        path: the file.
+        options: fields of `ImportOptions`. Those that are None or empty keep their defaults.
+
+    Raises:
+        ConfigError: the file cannot be read or trained, or an option does not apply to it.
+    """
+    given = {name: value for name, value in options.items() if is_given(value)}
+    unknown = sorted(given.keys() - {each.name for each in fields(ImportOptions)})
+    if unknown:
+        raise ConfigError(
+            f"{path}: `{unknown[0]}` applies only to Keras models. The loss of a .tflite file follows from its `task`, "
+            "and the file takes the same values as in your application"
+        )
+    data, card = read(path), _read_card(path)
+    if card is not None:
+        card.check_file(data)
+    if card is not None and card.signatures != INFERENCE:
+        defaults = {"batch": DEFAULT_BATCH, "frozen": "float32"}
+        if given.keys() - {"y", *defaults} or any(given.get(name, each) != each for name, each in defaults.items()):
+            raise ConfigError(
+                f"{path} is trainable already, and takes no options. To change it, run `fleetfed model export {path} "
+                "--out plain.tflite`, and build from that file"
+            )
+        return BuiltModel(data=data, card=card)
+    extras.require("coordinator", "ai_edge_litert", purpose="importing a .tflite file")
+    given.setdefault("name", valid_name(path.stem) if card is None else card.name)
+    return import_model(data, ImportOptions(**given, card=card))
+
+
+def read(path: Path) -> bytes:
+    """Return the content of a model file. Raise `ConfigError` if it is missing, or too large for a fleet."""
+    if not path.is_file():
+        raise ConfigError(f"{path}: no such file")
+    try:
+        if path.stat().st_size > limits.MAX_BLOB:
+            raise ConfigError(f"{path} has {path.stat().st_size:,} bytes, but the limit is {limits.MAX_BLOB:,}")
+        return path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
+
+
+def _read_card(path: Path) -> ModelCard | None:
+    card = path.with_suffix(".card")
+    try:
+        return ModelCard.decode(read(card)) if card.exists() else None
+    except RemoteProtocolError as error:
+        raise ConfigError(f"{card}: {error}. Build the model again") from error
+
+
+def is_given(value: Any) -> bool:
+    """Return whether an option has a value other than None, 0 or an empty string or sequence."""
+    if isinstance(value, str | int | tuple | list):
+        return bool(value)
+    return value is not None
