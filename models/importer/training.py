@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from fleetfed.models.importer.autodiff import functions as f
 from fleetfed.models.importer.autodiff.graph import Graph
-from fleetfed.models.importer.autodiff.products import matmul
-from fleetfed.models.importer.autodiff.tensor import Tensor, elementwise, spread, total, unary, watch
+from fleetfed.models.importer.autodiff.tensor import Tensor, elementwise, record, spread, total, unary, untaped, watch
 from fleetfed.models.importer.program import EPSILON, Variables, Weight
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS, MOMENTUM
@@ -42,7 +41,7 @@ class TrainingVariables(Variables):
             names.append("live")
         self._numbers = {name: Tensor.of(graph, graph.input(name, (1,))) for name in names}
         self._kept = 1.0 - self._numbers["decay"]
-        self._pixel_shares: dict[int, Tensor] = {}
+        self._shares: dict[int, Tensor] = {}
         is_real = f.step(sample_weights)
         self.real_share = is_real / f.maximum(total(is_real, [0]), 1.0)
         self.effects: dict[str, list[Any]] = {SGD: [], ADAM: []}
@@ -57,19 +56,39 @@ class TrainingVariables(Variables):
         """Normalize by the batch's statistics if ``live`` is 1, and else by the moving ones."""
         gamma, beta = self.read(f"{layer}/gamma"), self.read(f"{layer}/beta")
         rows = x.reshape(-1, x.shape[-1])
-        centered = rows - self._statistic(f"{layer}/moving_mean", rows)
-        variance = self._statistic(f"{layer}/moving_variance", f.square(centered))
-        return (centered * (gamma * f.rsqrt(variance + EPSILON)) + beta).reshape(*x.shape)
+        shares = self._live_shares(rows.shape[0])
+        with untaped(self.graph):
+            centered = rows - self._statistic(f"{layer}/moving_mean", rows * shares)
+            scale = f.rsqrt(self._statistic(f"{layer}/moving_variance", f.square(centered) * shares) + EPSILON)
+            y = centered * (gamma * scale) + beta
 
-    def _statistic(self, name: str, rows: Tensor) -> Tensor:
-        """Return the mean of the real examples' rows or the moving statistic, and move that toward it."""
-        count = rows.shape[0]
-        if count not in self._pixel_shares:
-            pixels = count // self.graph.examples
-            shares = spread(self.real_share.reshape(-1, 1) * (1 / pixels), (self.graph.examples, pixels))
-            self._pixel_shares[count] = shares.reshape(1, count)
-        old, live = self.load("w", name), self._numbers["live"]
-        used = old * (1.0 - live) + matmul(self._pixel_shares[count], rows).reshape(-1) * live
+        # Composed of primitives, this gradient would keep three more tensors of the size of x.
+        @cache
+        def of_beta(flow: Tensor) -> Tensor:
+            return total(flow, [0])
+
+        @cache
+        def of_gamma(flow: Tensor) -> Tensor:
+            return total(flow * centered, [0]) * scale
+
+        def of_rows(flow: Tensor) -> Tensor:
+            through_statistics = (centered * (of_gamma(flow) * scale) + of_beta(flow)) * shares
+            return (flow - through_statistics) * (gamma * scale)
+
+        return record(y, (rows, of_rows), (gamma, of_gamma), (beta, of_beta)).reshape(*x.shape)
+
+    def _live_shares(self, rows: int) -> Tensor:
+        """Return each row's weight in a batch statistic, shape (rows, 1). It is 0 for padding, and if ``live`` is 0."""
+        if rows not in self._shares:
+            pixels = rows // self.graph.examples
+            shares = self.real_share.reshape(-1, 1) * self._numbers["live"] * (1 / pixels)
+            self._shares[rows] = spread(shares, (self.graph.examples, pixels)).reshape(rows, 1)
+        return self._shares[rows]
+
+    def _statistic(self, name: str, weighted_rows: Tensor) -> Tensor:
+        """Return the batch's statistic or the moving one, and move the latter toward it."""
+        old = self.load("w", name)
+        used = old * (1.0 - self._numbers["live"]) + total(weighted_rows, [0]).reshape(-1)
         # With `live` at 0, the statistic must stay the same in every bit.
         self._assign("w", name, old + (used - old) * (1 - MOMENTUM), SGD, ADAM)
         return used

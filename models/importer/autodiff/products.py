@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
 from ai_edge_litert.schema_py_generated import Padding
+from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.graph import options
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
-from fleetfed.models.importer.autodiff.tensor import Tensor, record, spread, total
+from fleetfed.models.importer.autodiff.graph import Value, options
+from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, transpose
+from fleetfed.models.importer.autodiff.tensor import Gradient, Tensor, elementwise, record, spread, total
 
 _MOST_CHANNELS: Final = 4096
 """Of a depthwise convolution whose kernel changes. Beyond 4,832, both runtimes never finish it."""
+_PART: Final = 1 << 19
+"""Values of a convolution's patches that are gathered at once, unless that makes more than `_MOST_PARTS` parts."""
+_MOST_PARTS: Final = 4
 
 
 def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
@@ -86,24 +91,70 @@ def convolve(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, *, 
         window: the kernel's size, strides and dilations.
         depthwise: whether each channel has its own filter.
     """
-    filters = kernel.shape[3] if depthwise else kernel.shape[0]
-    if bias is None:
-        bias = Tensor.of(x.graph, np.zeros(filters))
-    if depthwise:
-        kind, moves = "DEPTHWISE_CONV_2D", options("DepthwiseConv2D", depthMultiplier=1)
+    if kernel.learns and not depthwise:
+        y = _multiply_patches(x, kernel, bias, window)
     else:
-        kind, moves = "CONV_2D", options("Conv2D")
+        y = _builtin_convolution(x, kernel, bias, window, depthwise)
+    of_kernel = _depthwise_kernel_gradient if depthwise else _kernel_gradient
+    gradients: list[tuple[Tensor, Gradient]] = [
+        (x, lambda d: _image_gradient(x, kernel, d, window, depthwise)),
+        (kernel, lambda d: of_kernel(x, d, window)),
+    ]
+    if bias is not None:
+        gradients.append((bias, lambda d: total(d.reshape(-1, bias.size), [0])))
+    return record(y, *gradients)
+
+
+def _builtin_convolution(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, depthwise: bool) -> Tensor:
+    if depthwise:
+        kind, moves, filters = "DEPTHWISE_CONV_2D", options("DepthwiseConv2D", depthMultiplier=1), kernel.shape[3]
+    else:
+        kind, moves, filters = "CONV_2D", options("Conv2D"), kernel.shape[0]
     moves.padding = Padding.VALID
     moves.strideH, moves.strideW = window.strides
     moves.dilationHFactor, moves.dilationWFactor = window.dilations
+    if bias is None:
+        bias = Tensor.of(x.graph, np.zeros(filters))
     shape = x.shape[0], *window.positions(x), filters
-    of_kernel = _depthwise_kernel_gradient if depthwise else _kernel_gradient
-    return record(
-        x.apply(kind, kernel.value, bias.reshape(filters).value, shape=shape, options=moves),
-        (x, lambda d: _image_gradient(x, kernel, d, window, depthwise)),
-        (kernel, lambda d: of_kernel(x, d, window)),
-        (bias, lambda d: total(d.reshape(-1, filters), [0])),
-    )
+    return x.apply(kind, kernel.value, bias.reshape(filters).value, shape=shape, options=moves)
+
+
+def _multiply_patches(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window) -> Tensor:
+    """Convolve by one matrix product, which XNNPACK runs. It does not run a convolution whose kernel changes."""
+    filters, parts = kernel.shape[0], []
+    matrix, transposed = kernel.reshape(filters, -1).value, options("BatchMatMul", adjY=True)
+    for _, patches in _patches(x, window):
+        parts.append(patches.apply("BATCH_MATMUL", matrix, shape=(patches.shape[0], filters), options=transposed))
+    y = concatenate(parts, 0)
+    if bias is not None:
+        y = elementwise("ADD", y, bias.reshape(filters))
+    return y.reshape(x.shape[0], *window.positions(x), filters)
+
+
+def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
+    """Yield what the kernel sees, a few examples at a time, because it takes several times the images' memory.
+
+    Yields:
+        Which rows of the whole these are, and a row of ``rows * columns * channels`` values for each position.
+    """
+    graph, (examples, height, width, channels) = x.graph, x.shape
+
+    def pixels(counts: Sequence[int], steps: Sequence[int]) -> NDArray[np.int64]:
+        return np.add.outer(np.arange(counts[0]) * steps[0] * width, np.arange(counts[1]) * steps[1]).reshape(-1)
+
+    def add(a: Value, b: Value) -> Value:
+        return graph.compute("ADD", [a, b], np.broadcast_shapes(a.shape, b.shape), dtype="int32")
+
+    corners, offsets = pixels(window.positions(x), window.strides), pixels(window.size, window.dilations)
+    parts = min(math.ceil(examples * len(corners) * len(offsets) * channels / _PART), _MOST_PARTS, examples)
+    # The graph adds the indices, so that the file does not hold one for each pixel of each patch.
+    of_example = add(graph.integers(corners[:, None]), graph.integers(offsets))
+    flat = x.reshape(-1, channels)
+    for chosen in np.array_split(np.arange(examples), parts):
+        indices = add(graph.integers(chosen[:, None, None] * height * width), of_example)
+        patches = flat.apply("GATHER", indices, shape=(*indices.shape, channels), options=options("Gather"))
+        rows = slice(chosen[0] * len(corners), (chosen[-1] + 1) * len(corners))
+        yield rows, patches.reshape(-1, len(offsets) * channels)
 
 
 def flip(kernel: Tensor) -> Tensor:
@@ -119,22 +170,20 @@ def _image_gradient(x: Tensor, kernel: Tensor, flow: Tensor, window: Window, dep
         unseen = x.shape[axis + 1] - window.span(axis, flow.shape[axis + 1])
         widths.append((window.span(axis) - 1, window.span(axis) - 1 + unseen))
         flow = dilate(flow, axis + 1, window.strides[axis])
-    flipped = flip(kernel) if depthwise else transpose(flip(kernel), 3, 1, 2, 0)
-    back = Window(window.size, dilations=window.dilations)
-    return convolve(pad(flow, [(0, 0), *widths, (0, 0)]), flipped, None, back, depthwise=depthwise)
+    flow, back = pad(flow, [(0, 0), *widths, (0, 0)]), Window(window.size, dilations=window.dilations)
+    if depthwise:
+        return _builtin_convolution(flow, flip(kernel), None, back, depthwise)
+    return _multiply_patches(flow, transpose(flip(kernel), 3, 1, 2, 0), None, back)
 
 
 def _kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
-    """Gather the columns that each position sees, and then take one product for each row of the kernel."""
-    _, down, across, filters = flow.shape
-    columns = np.add.outer(np.arange(across) * window.strides[1], np.arange(window.size[1]) * window.dilations[1])
-    seen = take(x, 2, columns).reshape(*x.shape[:2], -1)
-    flow, parts = flow.reshape(-1, filters), []
-    for row in range(window.size[0]):
-        first = row * window.dilations[0]
-        pixels = cut_axis(seen, 1, first, first + down * window.strides[0], window.strides[0])
-        parts.append(matmul(flow, pixels.reshape(flow.shape[0], -1), transpose_a=True))
-    return concatenate(parts, 1)
+    """Gather the patches again instead of keeping them."""
+    flow, gradient = flow.reshape(-1, flow.shape[3]), None
+    for rows, patches in _patches(x, window):
+        part = matmul(patches, cut(flow, [rows]), transpose_a=True)
+        gradient = part if gradient is None else gradient + part
+    assert gradient is not None
+    return transpose(gradient, 1, 0)
 
 
 def _depthwise_kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -107,6 +108,16 @@ def record(output: Tensor, *inputs: tuple[Tensor, Gradient]) -> Tensor:
     if learning:
         output.graph.tape[output.stored] = pass_back
     return output
+
+
+@contextmanager
+def untaped(graph: Graph) -> Iterator[None]:
+    """Record no gradients in the block, for a function that has a better one than its primitives give."""
+    tape, graph.tape = graph.tape, {}
+    try:
+        yield
+    finally:
+        graph.tape = tape
 
 
 def watch(weight: Tensor, use: Callable[[Tensor], None]) -> None:
