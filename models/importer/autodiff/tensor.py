@@ -16,6 +16,7 @@ from fleetfed.models.importer.autodiff.graph import Graph, Shape, Value, options
 
 HUGE: Final = 1e30
 """Stands for infinity, whose product with 0 would be NaN."""
+_ARITHMETIC: Final = frozenset({"ADD", "SUB", "MUL", "DIV"})
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -150,8 +151,8 @@ def broadcasting(kind: str, a: Tensor, b: Tensor, of_a: Gradient, of_b: Gradient
     return record(output, (a, lambda d: _unbroadcast(of_a(d), a)), (b, lambda d: _unbroadcast(of_b(d), b)))
 
 
-def elementwise(kind: str, a: Tensor, b: Tensor, options: Any = None) -> Tensor:
-    """Apply an elementwise operator to two tensors, without a gradient."""
+def elementwise(kind: str, a: Tensor, b: Tensor, activation: int = ActivationFunctionType.NONE) -> Tensor:
+    """Apply an elementwise operator to two tensors, without a gradient. Only arithmetic can have an activation."""
     shape = np.broadcast_shapes(a.shape, b.shape)
     # Without real broadcasting, the stored shape saves two reshapes.
     if a.shape == b.shape:
@@ -164,9 +165,9 @@ def elementwise(kind: str, a: Tensor, b: Tensor, options: Any = None) -> Tensor:
         left, right = _with_rank(a.shape, len(shape)), _with_rank(b.shape, len(shape))
         groups = merge_broadcast(left, right)
         left, right = merged(left, groups), merged(right, groups)
-    output = a.reshape(*left).apply(
-        kind, b.reshape(*right).value, shape=np.broadcast_shapes(left, right), options=options
-    )
+    fused = options(kind.title(), fusedActivationFunction=activation) if kind in _ARITHMETIC else None
+    sizes = np.broadcast_shapes(left, right)
+    output = a.reshape(*left).apply(kind, b.reshape(*right).value, shape=sizes, options=fused)
     return output.reshape(*shape)
 
 
@@ -177,8 +178,7 @@ def unary(kind: str, x: Tensor) -> Tensor:
 
 def sign(x: Tensor) -> Tensor:
     """Return -1, 0 or 1 for each element. XNNPACK runs this product, but neither SIGN nor a comparison."""
-    limited = options("Mul", fusedActivationFunction=ActivationFunctionType.RELU_N1_TO_1)
-    return elementwise("MUL", x, Tensor.of(x.graph, HUGE), limited)
+    return elementwise("MUL", x, Tensor.of(x.graph, HUGE), ActivationFunctionType.RELU_N1_TO_1)
 
 
 def total(x: Tensor, axes: Iterable[int]) -> Tensor:

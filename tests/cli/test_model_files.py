@@ -1,0 +1,103 @@
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.command_line import call, run_module
+from fleetfed_testing.deployed import DIGITS_INT8, digits, perceptron, with_custom_operator
+from fleetfed_testing.documents import ROOT, Reader, steps
+from fleetfed_testing.local_fleet import running
+
+import fleetfed
+from fleetfed.cli.app import run
+from fleetfed.models.export.graph import encode
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.messages import Command as Control
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(DIGITS_INT8, "deployed.tflite")
+
+
+def test_model_is_built_exported_and_given_another_class_with_its_description(capsys) -> None:
+    names = [f"--class-name=d{each}" for each in range(10)]
+    code, said = call(capsys, "model", "build", "deployed.tflite", "--input-unit", "ink", *names)
+    assert (code, said["classes"]) == (0, 10)
+    assert "Adam at a rate of 0.0001" in said["notes"][0]
+    assert call(capsys, "model", "export", said["model"], "--out", "current.tflite")[0] == 0
+    code, said = call(capsys, "model", "build", "current.tflite", "--add-classes", 1, "--name", "more")
+    card = ModelCard.decode(Path(said["card"]).read_bytes())
+    assert (card.classes, card.inputs[0].unit, card.inputs[0].range) == (11, "ink", pytest.approx((0, 1)))
+
+    before = Path("models/more.tflite").read_bytes()
+    assert call(capsys, "model", "build", "models/more.tflite", "--out", "copy")[0] == 0
+    assert Path("copy/more.tflite").read_bytes() == before
+    assert "is trainable already" in call(capsys, "model", "build", "models/more.tflite", "--classes", 3)[1]["detail"]
+    Path("models/more.card").unlink()
+    assert "its .card file is missing" in call(capsys, "model", "build", "models/more.tflite")[1]["detail"]
+
+
+def test_build_never_overwrites_the_original(capsys) -> None:
+    code, said = call(capsys, "model", "build", "deployed.tflite", "--out", ".")
+    assert (code, "would overwrite deployed.tflite" in said["detail"]) == (2, True)
+    assert Path("deployed.tflite").read_bytes() == DIGITS_INT8.read_bytes()
+
+
+def test_check_lists_the_problem_of_an_ordinary_file(capsys) -> None:
+    Path("detector.tflite").write_bytes(encode(with_custom_operator(perceptron(6, 4), "Decode").model))
+    code, said = call(capsys, "model", "check", "detector.tflite")
+    assert (code, "Decode" in said["problems"][0]["what"]) == (2, True)
+    code, said = call(capsys, "model", "check", "detector.tflite", "--output", 3)
+    assert (code, said["task"], said["trained"]) == (0, "regression", 28)
+
+
+def test_options_for_the_other_kind_of_model_are_rejected(capsys) -> None:
+    assert "applies only to Keras" in call(capsys, "model", "build", "deployed.tflite", "--loss", "mse")[1]["detail"]
+    assert run(["model", "build", "net.keras", "--last-layers", "1"]) == 2
+    assert "apply only to a .tflite file" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="`classes` applies only to a"):
+        fleetfed.build("net.keras", classes=3)
+
+
+def test_python_api_imports_a_file_and_warns_with_the_choices() -> None:
+    with pytest.warns(UserWarning, match=r"(?s)deployed.tflite was imported.*Batch normalization is restored"):
+        fleetfed.build("deployed.tflite", examples=digits(0, 64)[0])
+
+
+@pytest.mark.slow
+def test_simulate_and_init_import_an_ordinary_file(capsys) -> None:
+    x, y = digits(600, 900)
+    np.savez("data.npz", x=x, y=y)
+    assert run(["simulate", "deployed.tflite", "data.npz", "--rounds", "1", "--devices", "2", "--out", "t.tflite"]) == 0
+    assert "Note: Verified" in capsys.readouterr().err
+    assert run(["model", "export", "t.tflite", "--into", "deployed.tflite", "--out", "new.tflite"]) == 0
+    assert run(["init", "acme", "--hub", "localhost", "--model", "deployed.tflite"]) == 0
+    assert "Note: Verified" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+async def test_file_that_one_command_allows_is_accepted_when_others_publish_it(tmp_path: Path) -> None:
+    async with running(tmp_path / "fleet", devices=2, cohort=2) as fleet:
+        operator = "--config", fleet.directory.operator
+        assert "policy" in await run_module("cli", "model", "publish", "deployed.tflite", *operator, code=1)
+        keys = "--dir", fleet.directory.path / "keys"
+        await run_module("cli", "keys", "policy", "allow-model", "deployed.tflite", *keys, *operator)
+        await run_module("cli", "model", "publish", "deployed.tflite", *operator)
+        assert (await fleet.ask(Control.MODEL_SHOW))["name"] == "deployed"
+        await run_module("cli", "task", "add", "second", "--model", "deployed.tflite", *operator)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_tutorial_improves_the_deployed_file(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    Path("deployed.tflite").unlink()
+    with Reader(tmp_path) as reader:
+        printed = [reader.follow(step) for step in steps(ROOT / "docs/tutorials/deployed-model.md")]
+    rows = [line.split() for line in printed[-1].splitlines()[-3:]]
+    original, trained, written = (float(row[-1]) for row in rows)
+    assert written > original + 0.2
+    assert written == pytest.approx(trained, abs=0.015)

@@ -1,0 +1,41 @@
+import numpy as np
+import pytest
+from fleetfed_testing.deployed import imported, perceptron
+
+from fleetfed.models.export.graph import Operator
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import Task
+
+LABELS, FRACTIONS, NOTHING = np.arange(6) % 3, np.full((6, 3), 0.5), np.empty((6, 0))
+
+
+@pytest.mark.parametrize(
+    ("units", "ending", "options", "expected"),
+    [
+        (3, Operator.SOFTMAX, {}, (Task.CLASSIFICATION, 3, True)),
+        (3, Operator.LOG_SOFTMAX, {}, (Task.CLASSIFICATION, 3, False)),
+        (3, None, {"y": LABELS}, (Task.CLASSIFICATION, 3, False)),
+        (3, None, {"task": "classification"}, (Task.CLASSIFICATION, 3, False)),
+        (1, Operator.LOGISTIC, {}, (Task.CLASSIFICATION, 2, True)),
+        (3, Operator.LOGISTIC, {}, (Task.MULTI_LABEL, 3, True)),
+        (3, Operator.LOGISTIC, {"y": FRACTIONS}, (Task.REGRESSION, 0, False)),
+        (1, None, {"y": LABELS}, (Task.REGRESSION, 0, False)),
+        (5, Operator.LOGISTIC, {"y": NOTHING}, (Task.RECONSTRUCTION, 0, False)),
+    ],
+)
+def test_task_follows_from_the_ending_and_the_targets(units, ending, options, expected) -> None:
+    output = imported(perceptron(5, units, ending=ending), **options).card.output
+    assert (output.task, output.classes, output.probabilities) == expected
+
+
+def test_output_in_the_shape_of_the_input_autoencodes_if_the_data_is_unknown() -> None:
+    assert imported(perceptron(5, 2, 5)).card.autoencoder
+
+
+def test_scores_without_a_softmax_or_targets_are_a_regression_with_a_note() -> None:
+    assert any("set --task classification" in note for note in imported(perceptron(5, 3)).notes)
+
+
+def test_reconstruction_of_another_shape_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="same shape as the input"):
+        imported(perceptron(5, 3), task="reconstruction")

@@ -1,0 +1,78 @@
+import numpy as np
+import pytest
+from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application
+from fleetfed_testing.small_graphs import numbers
+
+import fleetfed
+from fleetfed.models import zoo
+from fleetfed.models.export.graph import encode, parse
+from fleetfed.models.importer.write_back import write_back
+from fleetfed.sdk.run import Run
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.table import read_weights, write_weights
+
+ORIGINAL = DIGITS_INT8.read_bytes()
+
+
+def changed(built, change):
+    data = bytearray(built.data)
+    write_weights(data, built.card.table, change(read_weights(data, built.card.table)))
+    return bytes(data)
+
+
+def activation_scales(file: bytes) -> list[bytes]:
+    model = parse(file)
+    computed = (each for each in model.subgraphs[0].tensors if model.buffers[each.buffer].data is None)
+    return [np.asarray(each.quantization.scale).tobytes() for each in computed if each.quantization.scale is not None]
+
+
+def test_untrained_import_gives_back_the_original_bytes() -> None:
+    built = imported(ORIGINAL)
+    assert write_back(ORIGINAL, built.data, built.card) == ORIGINAL
+
+
+def test_int8_file_keeps_its_interface_and_gets_the_trained_accuracy() -> None:
+    built = imported(ORIGINAL, examples=digits(0, 64)[0])
+    (x, y), (test, labels) = digits(600, 1000, shift=1), digits(1400, 1700, shift=1)
+    devices = [(x[at::2], y[at::2]) for at in range(2)]
+    start = Run(model=built.data, card=built.card)
+    run = fleetfed.simulate(start, devices, 4, learning_rate=2e-3, workers=1, progress=False)
+    written = run.to_tflite(DIGITS_INT8)
+    before, after = (np.mean(run_as_application(each, test).argmax(1) == labels) for each in (ORIGINAL, written))
+    assert after > before + 0.2
+    assert after == pytest.approx(run.evaluate(test, labels)["accuracy"], abs=0.015)
+    assert (len(written), activation_scales(written)) == (len(ORIGINAL), activation_scales(ORIGINAL))
+
+
+def test_weights_that_outgrow_their_scale_widen_it_instead_of_saturating() -> None:
+    built, (x, _) = imported(ORIGINAL), digits(600, 700)
+    first = built.card.table.splits()[0]
+
+    def grow(weights):
+        weights[first] *= 1.6
+        return weights
+
+    trained = changed(built, grow)
+    found = run_as_application(write_back(ORIGINAL, trained, built.card), x)
+    assert np.abs(found - Model(trained, built.card).infer(x)).mean() < 0.004
+
+
+def test_float_file_gets_exactly_the_trained_weights() -> None:
+    original, x = encode(perceptron(6, 9, 4).model), numbers(5, 6)
+    built = imported(original)
+    trained = changed(built, lambda weights: weights + numbers(len(weights)) / 10)
+    expected = Model(trained, built.card).infer(x)
+    assert run_as_application(write_back(original, trained, built.card), x) == pytest.approx(expected, abs=1e-5)
+
+
+def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() -> None:
+    built, widened, keras = imported(ORIGINAL), imported(ORIGINAL, add_classes=1), zoo.load("digits")
+    with pytest.raises(ConfigError, match="Use the file that was imported"):
+        write_back(ORIGINAL + b"\0", built.data, built.card)
+    with pytest.raises(ConfigError, match="has a new head"):
+        write_back(ORIGINAL, widened.data, widened.card)
+    with pytest.raises(ConfigError, match="was not imported"):
+        write_back(ORIGINAL, keras.data, keras.card)
+    with pytest.raises(ConfigError, match="NaN or infinite"):
+        write_back(ORIGINAL, changed(built, lambda weights: weights * np.float32("nan")), built.card)
