@@ -59,6 +59,9 @@ for threads in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"):
 # The programs that tests start: each may keep what it compiled for the next, a quarter of the time that starting takes.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# A test that breaks a gradient rule must not get the file that an earlier test has built.
+os.environ["FLEETFED_CACHE"] = ""
+
 # A shell starts background jobs with SIGINT ignored. The programs that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -30,23 +30,20 @@ from ai_edge_litert.interpreter import Interpreter
 import fleetfed
 from fleetfed.sdk.models import as_run
 
-PARTS: Final = ("build", "step", "drift")
+PARTS: Final = ("build", "step", "drift", "cache")
 INT8: Final = "pretrainedResnet_quant.tflite"
 KERAS: Final = "pretrainedResnet.h5"
 BUILD_LIMIT: Final = 0.1
 STEP_LIMIT: Final = 1.5
 POINTS_LIMIT: Final = 1.5
+CACHE_LIMIT: Final = 1 / 3
 
 
-def build(source: Path, out: Path, name: str, *options: str) -> float:
+def build(source: Path, out: Path, name: str, *options: str, cache: str = "") -> float:
     """Build a model in a new process, and return the CPU seconds that it took."""
     command = [sys.executable, "-m", "fleetfed.cli", "model", "build", str(source), "--out", str(out), "--name", name]
     before = os.times()
-    # An empty cache, so that the Keras model is really converted.
-    with tempfile.TemporaryDirectory() as cache:
-        subprocess.run(
-            [*command, *options], check=True, capture_output=True, env=os.environ | {"XDG_CACHE_HOME": cache}
-        )
+    subprocess.run([*command, *options], check=True, capture_output=True, env=os.environ | {"FLEETFED_CACHE": cache})
     after = os.times()
     return after.children_user + after.children_system - before.children_user - before.children_system
 
@@ -130,6 +127,26 @@ def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list
     return max(gap, loss) <= POINTS_LIMIT
 
 
+def compare_second_builds(models: Path, runs: Path) -> bool:
+    """Build the Keras original again: from the same file, and in Python with other weights, which needs a trace."""
+    script = (
+        "import keras, sys, time, fleetfed; model = keras.models.load_model(sys.argv[1]); "
+        "model.set_weights([each * 0.99 for each in model.get_weights()]); began = time.process_time(); "
+        "fleetfed.build(model); print(time.process_time() - began)"
+    )
+    with tempfile.TemporaryDirectory() as cache:
+        first, second = (build(models / KERAS, runs, "again", cache=cache) for _ in range(2))
+        in_python = []
+        for directory in ("", cache):
+            command, environment = [sys.executable, "-c", script, models / KERAS], {"FLEETFED_CACHE": directory}
+            done = subprocess.run(command, check=True, capture_output=True, env=os.environ | environment)
+            in_python.append(float(done.stdout.split()[-1]))
+    print(f"\n{'Keras ResNet-8':<24}{'first s':>9}{'second s':>10}{'ratio':>7}")
+    print(f"{'model build':<24}{first:9.1f}{second:10.1f}{second / first:7.2f}")
+    print(f"{'Python, other weights':<24}{in_python[0]:9.1f}{in_python[1]:10.1f}{in_python[1] / in_python[0]:7.2f}")
+    return max(second / first, in_python[1] / in_python[0]) <= CACHE_LIMIT
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("models", type=Path)
@@ -152,6 +169,8 @@ def main() -> int:
         results.append(compare_steps(options.runs))
     if "drift" in options.parts:
         results.append(compare_accuracy(original, clean, stored["y"], options.runs, options.seeds))
+    if "cache" in options.parts:
+        results.append(compare_second_builds(options.models, options.runs))
     print("\nAll limits are met." if all(results) else "\nA limit is missed.")
     return 0 if all(results) else 1
 

@@ -36,7 +36,7 @@ from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.wire import compression
 
 HERE = Path(__file__).parent
-QUIET = {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}
+QUIET = {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1", "FLEETFED_CACHE": ""}
 
 COLUMNS = (
     ("model", "{name}"),

@@ -8,6 +8,7 @@ The build has these stages:
 3. `signatures` replays the traces forward and backward with new variables (`replay`, `rules`, `recurrent`, `noise`).
 4. `convert` runs the TFLite converter, `flatfile` and `encoding` rework the file, and `sentinels` finds the weights.
 5. `verify` compares the file with Keras, because a successful conversion may still be wrong.
+   The `cache` keeps a verified file by its `fingerprint`, so that a later build skips stages 3 to 5.
 6. `assembly` completes the card and writes the weights. `fleetfed.models.importer` ends with the same step.
 
 Example::

@@ -5,6 +5,8 @@ TensorFlow is imported by the functions, not by the module: the command line lis
 
 from __future__ import annotations
 
+import hashlib
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -13,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fleetfed.models.builder import cache
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.assembly import (
     DEFAULT_BATCH,
@@ -35,6 +38,7 @@ from fleetfed.shared.model.card import (
     file_fields,
     main_output,
 )
+from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 if TYPE_CHECKING:
     import keras
@@ -75,6 +79,8 @@ def build(
 ) -> BuiltModel:
     """Build a trainable .tflite from a Keras model, with the model's current weights.
 
+    The verified conversion is kept in the `cache`, so a model that differs only in its trained weights builds quickly.
+
     Args:
         model: a built model. Its layers must use operations that the builder's rules cover.
         batch: examples in one training step, fixed in the file.
@@ -99,6 +105,7 @@ def build(
     version = require_tensorflow()
     from fleetfed.models.builder.base import find_base
     from fleetfed.models.builder.convert import convert
+    from fleetfed.models.builder.fingerprint import fingerprint
     from fleetfed.models.builder.layout import cut
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.optimizer import read_optimizer
@@ -127,17 +134,23 @@ def build(
         base, verdict = find_base(programs)
         if verdict:
             tell(f"The frozen base {verdict}.")
-        operations = len(programs.train.operations)
-        tell(f"Converting {name}: {operations:,} operations and their gradients …")
-        data, slots = convert(programs, clip=clip, base=base)
+        key = fingerprint(programs, clip=clip, base=base)
+        converted = _cached_conversion(key, programs)
+        is_new = converted is None
+        if converted is None:
+            tell(f"Converting {name}: {len(programs.train.operations):,} operations and their gradients …")
+            converted = convert(programs, clip=clip, base=base)
+        data, slots = converted
         builder = f"fleetfed {VERSION}, tensorflow {version}"
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         if base is not None:
             card = with_base(card, data, size=base.size, inputs=base.inputs)
         if standardize is not None:
             card = replace(card, inputs=(raw,))
-        tell("Comparing the file with Keras …")
-        verify(programs, data, card)
+        if is_new:
+            tell("Comparing the file with Keras …")
+            verify(programs, data, card)
+            cache.store(key, [data, np.array([slot.offset for slot in slots], "<i8").tobytes()])
         card = replace(
             card,
             inputs=describe_input(card.inputs, input_range, input_unit, columns),
@@ -147,6 +160,16 @@ def build(
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     return replace(assemble(data, card, flat, frozen), notes=notes)
+
+
+def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:
+    """Return what `convert` has returned for a key, with the names that the weights have now; or None."""
+    found = cache.load(key)
+    if found is None:
+        return None
+    data, offsets = found
+    pieces = zip(programs.pieces, np.frombuffer(offsets, "<i8").tolist(), strict=True)
+    return data, tuple(TensorSlot(name=each.name, shape=each.shape, dtype=FLOAT32, offset=at) for each, at in pieces)
 
 
 def _card(
@@ -185,21 +208,54 @@ def _card(
     return card
 
 
-def build_from_source(source: str, *, name: str = "", loss: Any = None, **options: Any) -> BuiltModel:
+def build_from_source(
+    source: str, *, name: str = "", loss: Any = None, tell: Callable[[str], object] = lambda _: None, **options: Any
+) -> BuiltModel:
     """Build from a file or a function.
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
         name: the model's name. If empty, its own name is used, or that of the file or function.
-        loss, options: as in `build`.
+        loss, tell, options: as in `build`.
 
     Raises:
         ConfigError: as `build`, or the source cannot be loaded.
     """
+    key = _key_of_file(source, name=name, loss=loss, **options)
+    if key and (found := cache.load(key)):
+        data, card, *notes = found
+        built = BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(each.decode() for each in notes))
+        for note in built.notes:
+            tell(f"Note: {note}")
+        return built
     model = sources.load(source, compiled=loss is None)
     # An object that is not a model has no name. `build` reports that.
     name = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
-    return build(model, name=name, loss=loss, **options)
+    built = build(model, name=name, loss=loss, tell=tell, **options)
+    if key:
+        cache.store(key, [built.data, built.card.encode(), *(each.encode() for each in built.notes)])
+    return built
+
+
+def _key_of_file(source: str, **options: Any) -> bytes:
+    """Return the cache's key for a saved model, which spares starting TensorFlow. It is empty for other sources."""
+    path = Path(source)
+    # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
+    if (
+        "keras" in sys.modules
+        or path.suffix not in (".keras", ".h5", ".hdf5")
+        or options.get("standardize") is not None
+    ):
+        return b""
+    y = options.pop("y", None)
+    if not (y is None or (isinstance(y, np.ndarray) and not y.dtype.hasobject)):
+        return b""
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return b""
+    targets = None if y is None else (y.dtype.descr, y.shape, hashlib.sha256(y.tobytes()).digest())
+    return repr((hashlib.sha256(content).digest(), path.stem, targets, sorted(options.items()))).encode()
 
 
 def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPaths:

@@ -16,6 +16,7 @@ from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.rejected import named_in
 from fleetfed.models.builder.sentinels import with_sentinels
 from fleetfed.models.builder.signatures import Signatures
+from fleetfed.shared.model.runtime import silent_stderr
 from fleetfed.shared.model.table import TensorSlot
 
 
@@ -44,7 +45,7 @@ def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tupl
 def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
     functions = signatures.functions()
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), silent_stderr():
             warnings.simplefilter("ignore")
             converter = tf.lite.TFLiteConverter.from_concrete_functions(functions, signatures.state)
             converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]

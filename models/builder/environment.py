@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.runtime import silent_stderr
 from fleetfed.shared.system import extras
 
 _PACKAGES = ("tensorflow", "tensorflow-cpu", "tensorflow-macos")
@@ -28,11 +29,13 @@ def require_tensorflow() -> str:
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "-1")
     first = "tensorflow" not in sys.modules
     try:
-        with uncollected():
+        # TensorFlow logs from C++ before it reads any setting, and again when it looks for devices.
+        with uncollected(), silent_stderr():
             import keras  # noqa: F401
-            import tensorflow  # noqa: F401
+            import tensorflow
 
             if first:
+                tensorflow.config.list_physical_devices()
                 # Their objects live as long as the process, and scanning them again takes a tenth of the build time.
                 gc.freeze()
     except ImportError as error:

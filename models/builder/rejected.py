@@ -15,6 +15,7 @@ from fleetfed.models.builder.problems import UnsupportedOperationError, unsuppor
 from fleetfed.models.builder.replay import copied
 from fleetfed.models.builder.rules import BACKWARD, FORWARD
 from fleetfed.models.builder.trace import READ, Program
+from fleetfed.shared.model.runtime import silent_stderr
 
 Tensor = Any
 
@@ -50,7 +51,8 @@ def rejected_operations(program: Program) -> list[UnsupportedOperationError]:
     converter = tf.lite.TFLiteConverter.from_concrete_functions([function], tf.Module())
     converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]
     try:
-        converter.convert()
+        with silent_stderr():
+            converter.convert()
     # TensorFlow has no public name for what its converter raises.
     except Exception as error:  # noqa: BLE001
         found = [

@@ -9,6 +9,7 @@ from fleetfed_testing.documents import ROOT, Reader, steps
 from fleetfed_testing.local_fleet import running
 
 import fleetfed
+from fleetfed.cli import exits
 from fleetfed.cli.app import run
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.errors import ConfigError
@@ -82,7 +83,9 @@ def test_simulate_and_init_import_an_ordinary_file(capsys) -> None:
 async def test_file_that_one_command_allows_is_accepted_when_others_publish_it(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=2, cohort=2) as fleet:
         operator = "--config", fleet.directory.operator
-        assert "policy" in await run_module("cli", "model", "publish", "deployed.tflite", *operator, code=1)
+        assert "policy" in await run_module(
+            "cli", "model", "publish", "deployed.tflite", *operator, code=exits.REJECTED
+        )
         keys = "--dir", fleet.directory.path / "keys"
         await run_module("cli", "keys", "policy", "allow-model", "deployed.tflite", *keys, *operator)
         await run_module("cli", "model", "publish", "deployed.tflite", *operator)

@@ -1,0 +1,106 @@
+"""Keep converted Keras models on disk, because converting takes most of a build's time.
+
+An entry that is missing, corrupt or cannot be written costs only time. The least recently used ones are deleted first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.metadata
+import os
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import msgpack
+
+from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
+from fleetfed.shared.version import VERSION
+
+MOST_BYTES: Final = 512 << 20
+_SUFFIX: Final = ".built"
+_LIBRARIES: Final = (
+    "tensorflow",
+    "tensorflow-cpu",
+    "tensorflow-macos",
+    "keras",
+    "ai-edge-litert",
+    "flatbuffers",
+    "numpy",
+)
+
+
+def directory() -> Path | None:
+    """Return the cache's directory, or None if ``FLEETFED_CACHE`` is set and empty."""
+    chosen = os.environ.get("FLEETFED_CACHE")
+    if chosen is not None:
+        return Path(chosen) if chosen else None
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "fleetfed", "models")
+
+
+def load(key: bytes) -> list[bytes] | None:
+    """Return what `store` has kept for a key with the same builder and libraries, or None."""
+    path = _path(key)
+    if path is None:
+        return None
+    try:
+        content = strip_checksum(path.read_bytes())
+    except OSError:
+        return None
+    if content is None:
+        return None
+    name, *parts = msgpack.unpackb(content)
+    with contextlib.suppress(OSError):
+        os.utime(path)
+    return parts if name == path.name else None
+
+
+def store(key: bytes, parts: Sequence[bytes]) -> None:
+    """Keep some bytes for a key, which must cover everything that they depend on."""
+    path = _path(key)
+    if path is None or sum(map(len, parts)) > MOST_BYTES // 2:
+        return
+    with contextlib.suppress(OSError):
+        # An entry holds a model's weights, and becomes code that devices run.
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(path, add_checksum(msgpack.packb([path.name, *parts])), mode=0o600)
+        _trim(path.parent)
+
+
+def _path(key: bytes) -> Path | None:
+    root = directory()
+    if root is None or _belongs_to_another_user(root):
+        return None
+    return root / f"{hashlib.sha256(_toolchain() + key).hexdigest()}{_SUFFIX}"
+
+
+def _belongs_to_another_user(root: Path) -> bool:
+    """Return whether somebody else could plant an entry."""
+    try:
+        status = root.stat()
+    except OSError:
+        return False
+    return status.st_uid != os.geteuid() or bool(status.st_mode & 0o002)
+
+
+def _trim(root: Path) -> None:
+    total = 0
+    for path in sorted(root.glob(f"*{_SUFFIX}"), key=lambda each: each.stat().st_mtime_ns, reverse=True):
+        total += path.stat().st_size
+        if total > MOST_BYTES:
+            path.unlink()
+
+
+@cache
+def _toolchain() -> bytes:
+    """Return a hash of the libraries' versions and of the builder's code, which can change within a version."""
+    digest = hashlib.sha256(VERSION.encode())
+    for library in _LIBRARIES:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            digest.update(f"{library} {importlib.metadata.version(library)}\n".encode())
+    builder = Path(__file__).parent
+    for path in sorted([*builder.rglob("*.py"), *(builder.parents[1] / "shared" / "model").glob("*.py")]):
+        digest.update(path.read_bytes())
+    return digest.digest()

@@ -1,0 +1,54 @@
+import os
+from pathlib import Path
+
+import pytest
+
+from fleetfed.models.builder import cache
+
+
+@pytest.fixture(autouse=True)
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path / "cache"))
+    return tmp_path / "cache"
+
+
+def test_entry_is_returned_only_for_its_key_and_toolchain(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.store(b"a", [b"file", b""])
+    assert (cache.load(b"a"), cache.load(b"b")) == ([b"file", b""], None)
+    monkeypatch.setattr(cache, "_toolchain", lambda: b"another version")
+    assert cache.load(b"a") is None
+
+
+def test_corrupt_truncated_or_renamed_entry_is_a_miss_and_can_be_replaced(root: Path) -> None:
+    cache.store(b"other", [b"other file"])
+    (other,) = root.iterdir()
+    cache.store(b"a", [b"file"])
+    (path,) = set(root.iterdir()) - {other}
+    intact = path.read_bytes()
+    for content in (b"", intact[:-1], intact.replace(b"file", b"fill"), other.read_bytes()):
+        path.write_bytes(content)
+        assert cache.load(b"a") is None
+    cache.store(b"a", [b"file"])
+    assert cache.load(b"a") == [b"file"]
+
+
+def test_least_recently_used_entries_are_deleted_beyond_the_bound(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "MOST_BYTES", 2500)
+    for key in (b"old", b"used"):
+        cache.store(key, [bytes(1000)])
+    for path in root.iterdir():
+        os.utime(path, (0, 0))
+    cache.load(b"used")
+    cache.store(b"new", [bytes(1000)])
+    cache.store(b"huge", [bytes(2000)])
+    assert [cache.load(key) is not None for key in (b"old", b"used", b"new", b"huge")] == [False, True, True, False]
+
+
+def test_directory_that_is_a_file_or_open_to_others_is_not_used(root: Path) -> None:
+    root.write_bytes(b"")
+    cache.store(b"a", [b"file"])
+    assert cache.load(b"a") is None
+    root.unlink()
+    cache.store(b"a", [b"file"])
+    root.chmod(0o777)
+    assert cache.load(b"a") is None
