@@ -56,16 +56,19 @@ def test_key_ignores_trained_weights_and_layer_names_but_nothing_that_the_file_c
 
 
 def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_path, monkeypatch):
+    import keras
+
     from fleetfed.models import builder
     from fleetfed.shared.model.interpreter import Model
 
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path))
-    lines, second = [], net(seed=1)
-    builder.build(net(), batch=4, tell=lines.append)
+    first, second = (keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, "softmax")]) for _ in range(2))
+    lines = []
+    builder.build(first, batch=4, tell=lines.append)
     built = builder.build(second, batch=4, tell=lines.append)
     assert sum(line.startswith("Converting") for line in lines) == 1
     assert built.card.tensors[-1].name.startswith(second.layers[-1].name)
-    x = np.random.default_rng(0).normal(size=(3, 10, 3)).astype(np.float32)
+    x = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)
     assert Model(built.data, built.card).infer(x) == pytest.approx(second(x).numpy(), abs=1e-5)
 
 
