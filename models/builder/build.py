@@ -6,6 +6,7 @@ TensorFlow is imported by the functions, not by the module: the command line lis
 from __future__ import annotations
 
 import hashlib
+import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -221,8 +222,9 @@ def build_from_source(
     Raises:
         ConfigError: as `build`, or the source cannot be loaded.
     """
-    key = _key_of_file(source, name=name, loss=loss, **options)
-    if key and (found := cache.load(key)):
+    # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
+    key = b"" if "keras" in sys.modules else _key_of_file(source, name=name, loss=loss, **options)
+    if key and (found := cache.load(key + _keras_settings())):
         data, card, *notes = found
         built = BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(each.decode() for each in notes))
         for note in built.notes:
@@ -230,22 +232,22 @@ def build_from_source(
         return built
     model = sources.load(source, compiled=loss is None)
     # An object that is not a model has no name. `build` reports that.
-    name = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
-    built = build(model, name=name, loss=loss, tell=tell, **options)
-    if key:
-        cache.store(key, [built.data, built.card.encode(), *(each.encode() for each in built.notes)])
+    chosen = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
+    built = build(model, name=chosen, loss=loss, tell=tell, **options)
+    # A training script may have saved the file again while TensorFlow started.
+    if key and key == _key_of_file(source, name=name, loss=loss, **options):
+        notes = [each.encode() for each in built.notes]
+        cache.store(key + _keras_settings(), [built.data, built.card.encode(), *notes])
     return built
 
 
 def _key_of_file(source: str, **options: Any) -> bytes:
     """Return the cache's key for a saved model, which spares starting TensorFlow. It is empty for other sources."""
     path = Path(source)
-    # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
-    if (
-        "keras" in sys.modules
-        or path.suffix not in (".keras", ".h5", ".hdf5")
-        or options.get("standardize") is not None
-    ):
+    if path.suffix not in (".keras", ".h5", ".hdf5") or options.get("standardize") is not None:
+        return b""
+    # The text of a function says nothing about what it computes.
+    if not isinstance(options.get("loss"), str | None):
         return b""
     y = options.pop("y", None)
     if not (y is None or (isinstance(y, np.ndarray) and not y.dtype.hasobject)):
@@ -256,6 +258,15 @@ def _key_of_file(source: str, **options: Any) -> bytes:
         return b""
     targets = None if y is None else (y.dtype.descr, y.shape, hashlib.sha256(y.tobytes()).digest())
     return repr((hashlib.sha256(content).digest(), path.stem, targets, sorted(options.items()))).encode()
+
+
+def _keras_settings() -> bytes:
+    """Return the user's keras.json, whose ``epsilon`` and ``floatx`` become part of a converted file."""
+    home = os.environ.get("KERAS_HOME") or os.path.expanduser("~/.keras")
+    try:
+        return Path(home, "keras.json").read_bytes()
+    except OSError:
+        return b""
 
 
 def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPaths:

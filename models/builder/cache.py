@@ -71,18 +71,18 @@ def store(key: bytes, parts: Sequence[bytes]) -> None:
 
 def _path(key: bytes) -> Path | None:
     root = directory()
-    if root is None or _belongs_to_another_user(root):
+    if root is None or _is_open_to_others(root):
         return None
     return root / f"{hashlib.sha256(_toolchain() + key).hexdigest()}{_SUFFIX}"
 
 
-def _belongs_to_another_user(root: Path) -> bool:
+def _is_open_to_others(root: Path) -> bool:
     """Return whether somebody else could plant an entry."""
     try:
         status = root.stat()
     except OSError:
         return False
-    return status.st_uid != os.geteuid() or bool(status.st_mode & 0o002)
+    return status.st_uid != os.geteuid() or bool(status.st_mode & 0o022)
 
 
 def _trim(root: Path) -> None:

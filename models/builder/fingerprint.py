@@ -44,12 +44,14 @@ def _of_program(program: Program) -> bytes:
             places[name] = os.urandom(16) if value.dtype == tf.resource else _of_array(value)
     operations = []
     for number, operation in enumerate(program.operations):
-        # The builder replaces random numbers by its own, so their seeds do not matter.
-        inputs = operation.inputs[:1] if operation.type in RANDOM else operation.inputs
+        inputs = [places.get(each.name, str(each.shape)) for each in operation.inputs]
+        if operation.type in RANDOM:
+            # The builder draws its own numbers, so the seeds do not matter. The bounds of integers follow them.
+            inputs = [_of_bound(each) for each in operation.inputs[4:]]
         operations.append(
             _hash(
                 operation.type,
-                [places.get(each.name, str(each.shape)) for each in inputs],
+                inputs,
                 program.slot(operation) if operation.inputs else None,
                 [(each.dtype.name, str(each.shape)) for each in operation.outputs],
                 _of_attributes(program, operation),
@@ -57,6 +59,12 @@ def _of_program(program: Program) -> bytes:
         )
         places |= {each.name: (number, at) for at, each in enumerate(operation.outputs)}
     return _hash(operations, [places.get(each.name) for each in program.outputs], sorted(program.trainable))
+
+
+def _of_bound(tensor: Any) -> bytes:
+    value = tf.get_static_value(tensor)
+    # A model with a bound that cannot be read here is never found.
+    return os.urandom(16) if value is None else _of_array(value)
 
 
 def _of_attributes(program: Program, operation: Any) -> list[tuple[str, bytes]]:

@@ -1,8 +1,11 @@
+import importlib
 import os
+import sys
 from pathlib import Path
 
 import pytest
 
+from fleetfed.models import zoo
 from fleetfed.models.builder import cache
 
 
@@ -50,5 +53,30 @@ def test_directory_that_is_a_file_or_open_to_others_is_not_used(root: Path) -> N
     assert cache.load(b"a") is None
     root.unlink()
     cache.store(b"a", [b"file"])
-    root.chmod(0o777)
-    assert cache.load(b"a") is None
+    for mode in (0o707, 0o770):
+        root.chmod(mode)
+        assert cache.load(b"a") is None
+
+
+def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module, source = importlib.import_module("fleetfed.models.builder.build"), tmp_path / "net.keras"
+    loaded = []
+
+    def load(*_: object, **__: object) -> None:
+        if not loaded:
+            source.write_bytes(b"saved during the first build")
+        loaded.append(source.read_bytes())
+
+    monkeypatch.delitem(sys.modules, "keras", raising=False)
+    monkeypatch.setenv("KERAS_HOME", str(tmp_path))
+    monkeypatch.setattr(module.sources, "load", load)
+    monkeypatch.setattr(module, "build", lambda *_, **__: zoo.load("digits"))
+    for _ in range(3):
+        source.write_bytes(b"model")
+        module.build_from_source(str(source))
+    assert loaded == [b"saved during the first build", b"model"]
+    (tmp_path / "keras.json").write_text('{"epsilon": 0.001}')
+    module.build_from_source(str(source))
+    assert len(loaded) == 3

@@ -55,6 +55,18 @@ def test_key_ignores_trained_weights_and_layer_names_but_nothing_that_the_file_c
     assert len({first, *others}) == len(others) + 1
 
 
+def test_key_covers_the_bounds_of_random_integers():
+    import tensorflow as tf
+
+    from fleetfed.models.builder.fingerprint import _of_program
+    from fleetfed.models.builder.trace import Program
+
+    def key(high):
+        return _of_program(Program(lambda: [tf.random.stateless_uniform((2,), (1, 2), 0, high, tf.int32)], [], []))
+
+    assert key(3) == key(3) != key(4)
+
+
 def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_path, monkeypatch):
     import keras
 
