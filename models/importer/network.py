@@ -122,7 +122,13 @@ class Network:
         nodes = needed_operators(self.nodes, outputs.values())
         used = {tensor for node in nodes for tensor in node.inputs}
         inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
-        return replace(self, nodes=nodes, inputs=inputs, outputs=outputs)
+        # Training a constant that the rest of the file reads too would change that rest.
+        tensors, kept = list(self.tensors), {node.number for node in nodes}
+        for node in self.nodes:
+            if node.number not in kept:
+                for shared in used.intersection(node.inputs) - {ABSENT}:
+                    tensors[shared] = replace(tensors[shared], is_own=False)
+        return replace(self, tensors=tensors, nodes=nodes, inputs=inputs, outputs=outputs)
 
     def following(self, tensors: Iterable[int]) -> set[int]:
         """Return some tensors together with all whose values depend on theirs."""

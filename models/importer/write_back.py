@@ -7,17 +7,19 @@ clipped to them. So no calibration data is needed, and the operators, the length
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.models.builder.flatfile import content_of
 from fleetfed.models.importer import normalization
 from fleetfed.models.importer.examples import by_input
 from fleetfed.models.importer.layers import BIAS, KERNEL, Layer, find_layers, gain_of
-from fleetfed.models.importer.network import ABSENT, Network, Stored, read_network
+from fleetfed.models.importer.network import ABSENT, Network, Stored, parse_original, read_network
 from fleetfed.models.importer.origin import Origin
 from fleetfed.models.importer.original import Original
+from fleetfed.models.importer.program import EPSILON, NORMALIZATION
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.card import ModelCard
@@ -35,7 +37,7 @@ def write_back(original: bytes, trained: bytes, card: ModelCard) -> bytes:
         card: that file's card.
 
     Raises:
-        ConfigError: the model was not imported from this file, has a new head, or has weights that are not finite.
+        ConfigError: the model was not imported from this file, has a new head, or has weights that it cannot hold.
     """
     origin = _origin_of(trained, card)
     found = hashlib.sha256(original).digest()
@@ -54,8 +56,15 @@ def write_back(original: bytes, trained: bytes, card: ModelCard) -> bytes:
     weights = dict(zip((slot.name for slot in card.tensors), split_weights(flat, card.table), strict=True))
     content = bytearray(original)
     network = _imported_part(content, origin)
-    for layer in find_layers(network):
+    layers = find_layers(network)
+    _check_places(card, layers)
+    for layer in layers:
         _store_layer(network, layer, _trained_values(network, layer, weights))
+    if _constants_of_other_subgraphs(content) != _constants_of_other_subgraphs(original):
+        raise ConfigError(
+            f"model {card.name} has trained weights that another subgraph of the original uses too. "
+            "Export without --into"
+        )
     return bytes(content)
 
 
@@ -81,6 +90,23 @@ def _imported_part(data: bytes | bytearray, origin: Origin) -> Network:
     return read_network(data).ending_at({str(each): each for each in origin.outputs})
 
 
+def _check_places(card: ModelCard, layers: Sequence[Layer]) -> None:
+    """Raise `ConfigError` if a weight has no place in the original, as after an import by other rules."""
+    places = {f"{layer.name}/{role}" for layer in layers for role in (*layer.weights, *NORMALIZATION)}
+    for slot in card.tensors:
+        if slot.name not in places:
+            raise ConfigError(
+                f"the original has no place for weight {slot.name!r} of model {card.name}. Export it with the version "
+                "of FleetFed that imported it, or without --into"
+            )
+
+
+def _constants_of_other_subgraphs(data: bytes | bytearray) -> list[bytes]:
+    model = parse_original(data)
+    buffers = {tensor.buffer for graph in model.subgraphs[1:] for tensor in graph.tensors or ()}
+    return [content_of(each) for number, each in enumerate(model.buffers) if number in buffers]
+
+
 def _trained_values(network: Network, layer: Layer, weights: Mapping[str, Floats]) -> dict[str, Floats]:
     """Return the real values of a layer's trained weights, by role."""
     values = {}
@@ -91,6 +117,8 @@ def _trained_values(network: Network, layer: Layer, weights: Mapping[str, Floats
     if f"{layer.name}/beta" in weights:
         bias = network.values(layer.weights[BIAS])
         assert bias is not None
+        if (weights[f"{layer.name}/moving_variance"] <= -EPSILON).any():
+            raise ConfigError(f"layer {layer.name} has a negative variance. Export an earlier version")
         values[KERNEL], values[BIAS] = normalization.fold(layer, values[KERNEL], bias, weights)
     return values
 

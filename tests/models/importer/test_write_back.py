@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application
@@ -76,3 +78,30 @@ def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() ->
         write_back(ORIGINAL, keras.data, keras.card)
     with pytest.raises(ConfigError, match="NaN or infinite"):
         write_back(ORIGINAL, changed(built, lambda weights: weights * np.float32("nan")), built.card)
+
+
+def test_constant_that_a_layer_after_the_chosen_output_shares_stays_frozen() -> None:
+    graph = perceptron(6, 4, 4)
+    first, second = graph.body.operators
+    second.inputs[2] = first.inputs[2]
+    built = imported(graph, outputs=[str(first.outputs[0])])
+    assert [slot.name for slot in built.card.tensors] == ["fully_connected_0/kernel"]
+
+
+def test_weights_that_another_subgraph_shares_are_not_written_back() -> None:
+    model = perceptron(6, 4).model
+    model.subgraphs = [model.subgraphs[0]] * 2
+    original = encode(model)
+    built = imported(original)
+    with pytest.raises(ConfigError, match="another subgraph"):
+        write_back(original, changed(built, lambda weights: weights + 1), built.card)
+
+
+def test_weight_without_a_place_and_negative_variance_are_rejected() -> None:
+    built = imported(ORIGINAL, examples=digits(0, 8)[0])
+    first, *others = built.card.tensors
+    renamed = replace(built.card, tensors=(replace(first, name="conv_2d_99/kernel"), *others))
+    with pytest.raises(ConfigError, match="no place for weight 'conv_2d_99/kernel'"):
+        write_back(ORIGINAL, built.data, renamed)
+    with pytest.raises(ConfigError, match="negative variance"):
+        write_back(ORIGINAL, changed(built, lambda weights: -weights - 1), built.card)
