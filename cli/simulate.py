@@ -78,6 +78,7 @@ def simulate(
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
+    from fleetfed.models import tflite_source
     from fleetfed.sdk import models
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.data.sources import DataSource
@@ -89,6 +90,8 @@ def simulate(
     plugins.search_in(Path())
     datasets.require(data)
     reject_partitioning(data)
+    if out is not None and out.exists() and tflite_source.is_ordinary(model) and out.samefile(model):
+        raise click.UsageError(f"--out would overwrite {model}, which `model export --into` needs. Choose another name")
     first = DataSource(datasets.first_source(data))
     with imported(model, lambda: models.targets_of(first)) as source:
         start = models.as_run(source, seed=seed, data=first)

@@ -47,6 +47,12 @@ def test_build_never_overwrites_the_original(capsys) -> None:
     assert Path("deployed.tflite").read_bytes() == DIGITS_INT8.read_bytes()
 
 
+def test_simulate_never_overwrites_the_original(capsys) -> None:
+    np.savez("data.npz", x=np.zeros((40, 8, 8, 1), np.float32), y=np.arange(40) % 10)
+    assert run(["simulate", "deployed.tflite", "data.npz", "--rounds", "1", "--out", "deployed.tflite"]) == 2
+    assert "would overwrite deployed.tflite" in capsys.readouterr().err
+
+
 def test_check_lists_the_problem_of_an_ordinary_file(capsys) -> None:
     Path("detector.tflite").write_bytes(encode(with_custom_operator(perceptron(6, 4), "Decode").model))
     code, said = call(capsys, "model", "check", "detector.tflite")
