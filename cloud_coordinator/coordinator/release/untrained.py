@@ -13,6 +13,11 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 
 _UNNAMED: Final = re.compile(r"\d{4,}\.\w+")
+_IMPORTED_KERNEL: Final = re.compile(r"(conv_2d|fully_connected|transpose_conv)_\d+/kernel")
+_UNIFORM_PEAK: Final = 1.8
+"""The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
+_SHORTEST_FILTER: Final = 32
+"""Fewer values do not show their distribution."""
 
 
 def is_untrained(file: bytes, card: ModelCard) -> bool:
@@ -40,6 +45,8 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
     constant = [values for values in telling if values.min() == values.max()]
     if constant and (len(constant) == len(telling) or any(values.size in widths for values in constant)):
         return True
+    if card.builder.startswith("fleetfed importer"):
+        return _has_uniform_filters(tensors)
     kernels = (values for name, values in tensors.items() if name.endswith("weight") or _UNNAMED.fullmatch(name))
     return any(values.ndim > 1 and len(values) in widths and _has_pytorch_range(values) for values in kernels)
 
@@ -48,3 +55,17 @@ def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
     """Return whether a kernel just fills the range that PyTorch draws it from. Training moves some values beyond it."""
     bound = 1 / math.sqrt(kernel[0].size)
     return 0.8 * bound < float(np.abs(kernel).max()) <= float(np.float32(bound))
+
+
+def _has_uniform_filters(tensors: dict[str, NDArray[np.float32]]) -> bool:
+    """Return whether all kernels of an imported model are still uniformly random.
+
+    A converter drops biases that are all zero, and the importer scales each filter. So only a filter's shape tells.
+    """
+    peaks = []
+    for name, kernel in tensors.items():
+        if _IMPORTED_KERNEL.fullmatch(name) and kernel[0].size >= _SHORTEST_FILTER:
+            filters = np.abs(kernel.reshape(len(kernel), -1), dtype=np.float64)
+            sizes = np.sqrt(np.square(filters).mean(1))
+            peaks.append(np.median(filters.max(1) / np.maximum(sizes, 1e-30)))
+    return bool(peaks) and bool(max(peaks) < _UNIFORM_PEAK)

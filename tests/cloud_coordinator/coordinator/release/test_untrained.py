@@ -8,12 +8,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
+from fleetfed_testing.deployed import DIGITS_INT8, imported
 from fleetfed_testing.scripted_gateway import ScriptedGateway
+from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
 
 from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.models import zoo
 from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.export.graph import Operator
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named
@@ -69,6 +72,19 @@ def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_constant(
     kernel = np.random.default_rng(1).normal(size=(64, 10)).astype(np.float32)
     tensors = {"0000.float32": kernel, "0001.float32": np.linspace(first, last, 10, dtype=np.float32)}
     assert is_untrained(*build_from_tensors(tensors, name="client", classes=10)) == untrained
+
+
+@pytest.mark.parametrize(("options", "untrained"), [({}, False), ({"add_classes": 1}, False), ({"classes": 3}, True)])
+def test_an_imported_model_is_trained_unless_its_head_is_new(options: dict[str, int], untrained: bool) -> None:
+    built = imported(DIGITS_INT8.read_bytes(), **options)
+    assert is_untrained(built.data, built.card) == untrained
+
+
+def test_an_imported_model_with_initial_weights_and_no_bias_is_untrained() -> None:
+    graph, kernel = graph_of(1, 64), np.random.default_rng(1).uniform(-0.2, 0.2, (10, 64)).astype(np.float32)
+    append(graph, Operator.FULLY_CONNECTED, 0, kernel, -1, shape=(1, 10), options="FullyConnected")
+    built = imported(graph)
+    assert is_untrained(built.data, built.card)
 
 
 async def test_the_first_release_is_a_trained_version(world: World, north: ScriptedGateway) -> None:
