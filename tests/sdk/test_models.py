@@ -43,8 +43,8 @@ def test_build_has_every_option_of_the_command() -> None:
     assert options <= set(inspect.signature(fleetfed.build).parameters)
 
 
-@pytest.mark.parametrize(("name", "page"), [("a.onnx", "trainers"), ("a.pt", "pytorch"), ("a.tflite", "models")])
-def test_other_framework_file_error_links_to_its_how_to_guide(name: str, page: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "converter"), [("a.onnx", "onnx2tf"), ("a.pt", "litert_torch")])
+def test_other_framework_file_error_names_its_converter_and_guide(name: str, converter: str, tmp_path: Path) -> None:
     (tmp_path / name).touch()
-    with pytest.raises(ConfigError, match=f"docs/how-to/{page}.md"):
+    with pytest.raises(ConfigError, match=f"{converter}.*docs/how-to/convert.md"):
         as_run(tmp_path / name)
