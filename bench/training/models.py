@@ -206,8 +206,10 @@ def train_on_raw_units(model: Any, steps: int = 8) -> None:
     from fleetfed.models.builder.layers import layers_of
 
     rng = np.random.default_rng(0)
+    # A subclassed model knows only the shape that it was built with.
+    inputs = getattr(model, "inputs", None) or [keras.Input(model.get_build_config()["input_shape"][1:])]
     columns = []
-    for each in model.inputs:
+    for each in inputs:
         shape = (4, *each.shape[1:])
         values = rng.integers(0, 2, shape) if "int" in each.dtype else rng.normal(500, 1000, shape)
         columns.append(values.astype(each.dtype))
@@ -217,7 +219,7 @@ def train_on_raw_units(model: Any, steps: int = 8) -> None:
             # A few steps then move the statistics as far as hundreds do.
             layer.momentum = 0.5
     # One loss fits every output. The model keeps the loss and the optimizer that it was compiled with.
-    trainee = keras.Model(model.inputs, model.outputs)
+    trainee = keras.Model(inputs, getattr(model, "outputs", None) or model(inputs[0]))
     trainee.compile("adam", "mse", run_eagerly=True)
     y = rng.random(trainee(x).shape, np.float32)
     for _ in range(steps):

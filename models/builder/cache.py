@@ -87,7 +87,8 @@ def _is_open_to_others(root: Path) -> bool:
 
 def _trim(root: Path) -> None:
     total = 0
-    for path in sorted(root.glob(f"*{_SUFFIX}"), key=lambda each: each.stat().st_mtime_ns, reverse=True):
+    # The pattern includes the temporary files of writers that were killed.
+    for path in sorted(root.glob(f"*{_SUFFIX}*"), key=lambda each: each.stat().st_mtime_ns, reverse=True):
         total += path.stat().st_size
         if total > MOST_BYTES:
             path.unlink()

@@ -97,7 +97,7 @@ def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
 
     A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
     more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
-    machine computes the same ones.
+    machine computes the same ones. `write_back` computes them again, so this rule must never change.
     """
     kernel = network.values(layer.weights[role])
     if role != KERNEL or kernel is None:

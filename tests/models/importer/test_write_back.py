@@ -8,6 +8,8 @@ from fleetfed_testing.small_graphs import numbers
 import fleetfed
 from fleetfed.models import zoo
 from fleetfed.models.export.graph import encode, parse
+from fleetfed.models.importer.layers import find_layers, gain_of
+from fleetfed.models.importer.network import read_network
 from fleetfed.models.importer.write_back import write_back
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
@@ -27,6 +29,12 @@ def activation_scales(file: bytes) -> list[bytes]:
     model = parse(file)
     computed = (each for each in model.subgraphs[0].tensors if model.buffers[each.buffer].data is None)
     return [np.asarray(each.quantization.scale).tobytes() for each in computed if each.quantization.scale is not None]
+
+
+def test_gains_are_those_with_which_earlier_versions_have_imported_the_file() -> None:
+    network = read_network(ORIGINAL)
+    exponents = [np.log2(gain_of(network, layer, "kernel")).sum() for layer in find_layers(network)]
+    assert exponents == [23, 40, 10]
 
 
 def test_untrained_import_gives_back_the_original_bytes() -> None:
