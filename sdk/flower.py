@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from fleetfed.device.training.data import TrainingData
-from fleetfed.device.training.flower import FlowerTrainer, numpy_client
+from fleetfed.device.training.flower import FlowerTrainer, is_client_app, numpy_client
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.array_list import name_arrays
+from fleetfed.shared.model.array_list import LABELS, name_arrays, positions
 from fleetfed.shared.model.card import Task
 
 
@@ -22,9 +22,10 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     """Return the initial model of Flower clients as an untrained run, for `simulate`, `Run.save` or `Fleet.publish`.
 
     Args:
-        initial: A list of NumPy arrays of any shape, or a ``NumPyClient`` whose ``get_parameters`` returns one.
-            Floating-point arrays are aggregated as float32. All others keep their initial values.
-            With Keras, pass ``model.weights``. Their names identify the statistics of batch normalization.
+        initial: An ``ArrayRecord``, a list of NumPy arrays of any shape, or a ``NumPyClient`` whose ``get_parameters``
+            returns such a list. Floating-point arrays are aggregated as float32. All others keep their initial values.
+            A record's arrays keep their names, which identify the statistics of batch normalization.
+            With Keras, pass ``model.weights`` for the same effect.
         classes: The number of classes, if the clients' ``evaluate`` reports an ``accuracy`` from 0 to 1. By default,
             the model's metric is the loss.
         name: The model's name.
@@ -32,18 +33,32 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     Raises:
         ConfigError: There are no weights, a value is not finite, or the model is too large.
     """
-    client = numpy_client(initial)
-    arrays = initial if client is None else client.get_parameters({})
-    if not isinstance(arrays, list | tuple) or not arrays:
-        found = type(initial).__name__ + (
-            "" if client is None else ", whose get_parameters() returns no list of arrays"
-        )
-        raise ConfigError(f"expected the initial parameters, got {found}. Pass them as a list of NumPy arrays")
-    named = name_arrays([np.array(each, order="C") for each in arrays], _named_variances(arrays))
+    given = _initial_arrays(initial)
+    arrays = [np.array(each.numpy() if hasattr(each, "numpy") else each, order="C") for each in given.values()]
+    named, metadata = name_arrays(arrays, _named_variances(list(given.values()))), None
+    if list(given) != positions(len(given)):
+        metadata = (LABELS, dict(zip(named, given, strict=True)))
+        named = dict(zip(given, arrays, strict=True))
     constants = {key: each for key, each in named.items() if each.dtype.kind != "f" or not each.size}
-    file, card = build_from_tensors(named, name=name, classes=classes, constants=constants)
+    file, card = build_from_tensors(named, name=name, classes=classes, constants=constants, metadata=metadata)
     output = card.output if classes else replace(card.output, task=Task.CUSTOM)
     return Run(model=file, card=replace(card, builder="Flower", outputs=(output,), always_live=bool(card.statistics)))
+
+
+def _initial_arrays(initial: Any) -> Mapping[str, Any]:
+    """Return the arrays under their keys in an ``ArrayRecord``."""
+    found = type(initial).__name__
+    if (client := numpy_client(initial)) is not None:
+        initial = client.get_parameters({})
+        found += ", whose get_parameters() returns no list of arrays"
+    if isinstance(initial, list | tuple):
+        initial = dict(zip(positions(len(initial)), initial, strict=True))
+    if not isinstance(initial, Mapping) or not initial:
+        raise ConfigError(
+            f"expected the initial parameters, got {found}. Pass them as a list of NumPy arrays, or as the "
+            "ArrayRecord that your ServerApp uses for initial_arrays"
+        )
+    return initial
 
 
 def _named_variances(arrays: Sequence[Any]) -> list[int] | None:
@@ -60,10 +75,17 @@ def trainer_for(data: Mapping[str, Any]) -> partial[FlowerTrainer] | None:
     Raises:
         ConfigError: Only some of them are.
     """
-    if not any(isinstance(each, FlowerTrainer) or numpy_client(each) is not None for each in data.values()):
+    if not any(map(_is_client, data.values())):
         return None
-    trainers = {name: each if isinstance(each, FlowerTrainer) else FlowerTrainer(each) for name, each in data.items()}
+    trainers = {}
+    for position, (name, each) in enumerate(data.items()):
+        trainer = each if isinstance(each, FlowerTrainer) else FlowerTrainer(each)
+        trainers[name] = trainer.for_partition(position, len(data))
     return partial(_select, trainers)
+
+
+def _is_client(entry: Any) -> bool:
+    return isinstance(entry, FlowerTrainer) or is_client_app(entry) or numpy_client(entry) is not None
 
 
 def _select(trainers: Mapping[str, FlowerTrainer], device: str, data: TrainingData) -> FlowerTrainer:

@@ -28,7 +28,7 @@ from fleetfed.shared.data import inputs
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.array_list import read_list
+from fleetfed.shared.model.array_list import read_list, read_record
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
@@ -352,6 +352,17 @@ class Run:
             ConfigError: The model does not come from `from_flower`.
         """
         return list(read_list(self.model).values())
+
+    def to_array_record(self) -> Any:
+        """Return the arrays of `to_flower` as Flower's ``ArrayRecord``, with the names that `from_flower` was given.
+
+        Raises:
+            ConfigError: The model does not come from `from_flower`.
+            ImportError: Flower is not installed.
+        """
+        from fleetfed.device.training.flower_app import array_record
+
+        return array_record(read_record(self.model))
 
     def to_pandas(self) -> Any:
         """Return the history as a ``pandas.DataFrame`` with the round as its index."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from fleetfed.device.config import DeviceConfig
+from fleetfed.device.training.flower import FlowerTrainer, is_client_app
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -29,12 +30,14 @@ def make_trainer(config: DeviceConfig) -> Trainer:
         return TfliteTrainer(config, module=_load_module(config))
     factory = load_function(config.trainer)
     try:
-        trainer = factory(config)
+        trainer = FlowerTrainer(factory) if is_client_app(factory) else factory(config)
     # The user's factory may raise anything; the message must name the setting.
     except Exception as error:
         raise ConfigError(f"trainer {config.trainer} failed: {type(error).__name__}: {error}") from error
     if not all(callable(getattr(trainer, name, None)) for name in ("prepare", "train")):
         raise ConfigError(f"trainer {config.trainer}: {type(trainer).__name__} must define prepare() and train()")
+    if isinstance(trainer, FlowerTrainer):
+        trainer.keep_state_in(config.state)
     return cast("Trainer", trainer)
 
 

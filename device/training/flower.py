@@ -1,4 +1,4 @@
-"""Run a Flower ``NumPyClient`` as a trainer. Flower itself is never imported."""
+"""Run a Flower ``ClientApp`` or ``NumPyClient`` as a trainer. Flower is imported only for an app."""
 
 from __future__ import annotations
 
@@ -6,17 +6,23 @@ import math
 import threading
 from collections.abc import Callable, Mapping
 from numbers import Real
-from typing import Any, Final
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
 from fleetfed.device.training.trainer import Evaluated, Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.array_list import read_list
+from fleetfed.shared.model.array_list import read_list, read_record
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import DeclineReason
 
+if TYPE_CHECKING:
+    from fleetfed.device.training.flower_app import AppNode
+
+_LOSSES: Final = ("eval_loss", "test_loss", "val_loss", "loss", "mse", "mae")
+"""How the name of the loss may end in an app's evaluation. Flower prescribes none."""
 _LOCK: Final = threading.Lock()
 """Flower gives each client a process, so clients often share a global model. Simulated ones take turns."""
 
@@ -27,34 +33,73 @@ def numpy_client(client: Any) -> Any:
     return client if hasattr(client, "fit") and hasattr(client, "to_client") and not isinstance(client, type) else None
 
 
+def is_client_app(client: Any) -> bool:
+    """Return whether an object is a ``ClientApp``, without importing Flower."""
+    return any(each.__name__ == "ClientApp" and each.__module__.startswith("flwr.") for each in type(client).__mro__)
+
+
 class FlowerTrainer:
-    """A trainer that calls a Flower client's ``fit`` and ``evaluate``, for a model from `fleetfed.from_flower`.
+    """A trainer that runs a Flower client, for a model from `fleetfed.from_flower`.
 
     Args:
-        client: A ``NumPyClient``, or the result of its ``to_client()``.
-        config: The ``config`` of both methods, or a function that returns it for a round number, like Flower's
-            ``on_fit_config_fn``. It is empty by default.
+        client: A ``ClientApp``, a ``NumPyClient``, or the result of its ``to_client()``.
+        config: The ``config`` for training and evaluation, or a function that returns it for a round number, like
+            Flower's ``on_fit_config_fn``. It is empty by default. An app also finds ``server-round`` in it.
+        node_config: An app's ``context.node_config``. `simulate` adds ``partition-id`` and ``num-partitions`` if they
+            are missing.
+        run_config: An app's ``context.run_config``.
 
     Raises:
-        ConfigError: ``client`` is not such a client.
+        ConfigError: ``client`` is not such a client, or it is not an app and has a ``node_config`` or ``run_config``.
     """
 
     def __init__(
-        self, client: Any, config: Mapping[str, Any] | Callable[[int], Mapping[str, Any]] | None = None
+        self,
+        client: Any,
+        config: Mapping[str, Any] | Callable[[int], Mapping[str, Any]] | None = None,
+        *,
+        node_config: Mapping[str, Any] | None = None,
+        run_config: Mapping[str, Any] | None = None,
     ) -> None:
         self._client, self._config = numpy_client(client), config or {}
-        if self._client is None:
-            raise ConfigError(f"expected an instance of Flower's NumPyClient, got {type(client).__name__}")
+        self._node: AppNode | None = None
+        if is_client_app(client):
+            # Imported late, because it imports Flower.
+            from fleetfed.device.training import flower_app
+
+            self._node = flower_app.AppNode(client, node_config or {}, run_config or {})
+        elif self._client is None:
+            raise ConfigError(f"expected an instance of Flower's ClientApp or NumPyClient, got {type(client).__name__}")
+        elif node_config or run_config:
+            raise ConfigError("a NumPyClient has no context. Omit `node_config` and `run_config`, or pass a ClientApp")
+
+    def for_partition(self, position: int, count: int) -> FlowerTrainer:
+        """Return the trainer for one of ``count`` simulated devices. An app gets a new context."""
+        if self._node is None:
+            return self
+        node_config = {"partition-id": position, "num-partitions": count} | self._node.node_config
+        return FlowerTrainer(self._node.app, self._config, node_config=node_config, run_config=self._node.run_config)
+
+    def keep_state_in(self, directory: Path) -> None:
+        """Store an app's ``context.state`` in this directory, so that it outlives the process."""
+        if self._node is not None:
+            self._node.state_file = directory / "flower-state.bin"
 
     def prepare(self, card: ModelCard) -> str:
         """Name the client, which holds its own data."""
+        if self._node is not None:
+            return "held by the Flower app"
         return f"held by the Flower client {type(self._client).__name__}"
 
     def train(self, task: TrainingTask) -> Trained:
-        """Call ``fit``, and ``evaluate`` before and after it, as `Trainer.train` specifies."""
-        before, initial = self.evaluate(task), read_list(task.model.read_bytes())
+        """Let the client train, and evaluate before and after that, as `Trainer.train` specifies."""
+        before, file = self.evaluate(task), task.model.read_bytes()
+        names, initial = list(read_list(file)), read_record(file)
         with _LOCK:
-            arrays, examples, metrics = self._client.fit(list(initial.values()), self._config_for(task))
+            if self._node is None:
+                arrays, examples, metrics = self._client.fit(list(initial.values()), self._config_for(task))
+            else:
+                arrays, examples, metrics = self._node.fit(task, initial, self._config_for(task))
             # They may be views of a model that the next client overwrites.
             arrays = [np.array(each) for each in arrays]
         if examples < (needed := max(task.eligibility.minimum_examples, 1)):
@@ -65,9 +110,10 @@ class FlowerTrainer:
                 f"the Flower client's fit() returned {len(arrays)} arrays, expected {len(initial)}. "
                 "Pass this client's parameters to fleetfed.from_flower()"
             )
-        named = dict(zip(initial, arrays, strict=True))
+        named = dict(zip(names, arrays, strict=True))
         tensors = {slot.name: np.array(named[slot.name], ndmin=1) for slot in task.card.tensors}
-        after, loss = self._evaluate(task, arrays), _find_metric(metrics, "train_loss", "loss")
+        after = self._evaluate(task, dict(zip(initial, arrays, strict=True)))
+        loss = _find_metric(metrics, "train_loss", "loss")
         return Trained.from_tensors(
             task,
             tensors,
@@ -81,22 +127,34 @@ class FlowerTrainer:
         )
 
     def evaluate(self, task: TrainingTask) -> Evaluated:
-        """Call ``evaluate``, as `EvaluatingTrainer.evaluate` specifies."""
-        return self._evaluate(task, list(read_list(task.model.read_bytes()).values()))
+        """Let the client evaluate, as `EvaluatingTrainer.evaluate` specifies."""
+        return self._evaluate(task, read_record(task.model.read_bytes()))
 
-    def _evaluate(self, task: TrainingTask, arrays: list[Array]) -> Evaluated:
+    def _evaluate(self, task: TrainingTask, arrays: Mapping[str, Array]) -> Evaluated:
         with _LOCK:
-            loss, examples, metrics = self._client.evaluate(arrays, self._config_for(task))
+            if self._node is None:
+                loss, examples, metrics = self._client.evaluate(list(arrays.values()), self._config_for(task))
+            else:
+                examples, metrics = self._node.evaluate(task, arrays, self._config_for(task))
+                loss = _find_metric(metrics, *_LOSSES)
         if not examples:
             return Evaluated()
-        loss = _checked_loss(float(loss))
-        score = _find_metric(metrics, "accuracy", "acc") if task.card.classes else loss
-        if score is None or (task.card.classes and not 0 <= score <= 1):
+        if not task.card.classes:
+            if loss is None:
+                raise ConfigError(
+                    f"the Flower app's evaluation has no loss, only {', '.join(metrics)}. Add a metric `loss`"
+                )
+            loss = _checked_loss(float(loss))
+            return Evaluated(loss, loss, int(examples))
+        accuracy = _find_metric(metrics, "accuracy", "acc")
+        if loss is not None:
+            loss = _checked_loss(float(loss))
+        if accuracy is None or not 0 <= accuracy <= 1:
             raise ConfigError(
                 "the Flower client's evaluate() returned no `accuracy` from 0 to 1. Add it to the metrics, or omit "
                 "`classes` in fleetfed.from_flower()"
             )
-        return Evaluated(loss, score, int(examples))
+        return Evaluated(1 - accuracy if loss is None else loss, accuracy, int(examples))
 
     def _config_for(self, task: TrainingTask) -> dict[str, Any]:
         # `fleetfed-device check` has the round 0, and Flower counts from 1.
@@ -104,9 +162,12 @@ class FlowerTrainer:
 
 
 def _find_metric(metrics: Mapping[str, Any], *endings: str) -> float | None:
-    """Return the first number whose name has one of these endings, which are tried in order."""
-    found = (value for ending in endings for name, value in metrics.items() if name.lower().endswith(ending))
-    return next((float(value) for value in found if isinstance(value, Real)), None)
+    """Return the number with the shortest name that has one of these endings, which are tried in order."""
+    for ending in endings:
+        for name in sorted(metrics, key=len):
+            if name.lower().endswith(ending) and isinstance(metrics[name], Real):
+                return float(metrics[name])
+    return None
 
 
 def _checked_loss(loss: float) -> float:

@@ -28,7 +28,7 @@ def build_from_tensors(
     classes: int = 0,
     class_names: Sequence[str] = (),
     constants: Mapping[str, Any] | None = None,
-    aliases: Mapping[str, str] | None = None,
+    metadata: tuple[str, Any] | None = None,
 ) -> tuple[bytes, ModelCard]:
     """Make a model file of weights that a custom trainer will train.
 
@@ -39,7 +39,7 @@ def build_from_tensors(
         classes: number of classes for classification, or 0 for regression.
         class_names: one per class, or none.
         constants: arrays that are stored as they are, outside the weight table, so that they never change.
-        aliases: for each further name of a tied tensor, the name under which it is stored.
+        metadata: a key and a JSON value for the file's header. The library would write several in a random order.
 
     Returns:
         A ``.safetensors`` file and its card.
@@ -64,8 +64,7 @@ def build_from_tensors(
     for key, value in weights.items():
         if not np.isfinite(value).all():
             raise ConfigError(f"tensor {key!r} contains NaN, infinity or a number that is too large for float32")
-    # The library writes metadata in a random order, so all aliases are one entry.
-    data = save({**weights, **(constants or {})}, {"aliases": json.dumps(aliases)} if aliases else None)
+    data = save({**weights, **(constants or {})}, {metadata[0]: json.dumps(metadata[1])} if metadata else None)
     if len(data) > limits.MAX_BLOB:
         raise ConfigError(
             f"model {name} is too large: its file has {len(data)} bytes, and the limit is {limits.MAX_BLOB}. "

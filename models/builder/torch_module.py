@@ -72,7 +72,7 @@ def build_from_module(
         {key: each for key, each in arrays.items() if key not in constants},
         name=name or re.sub(r"[^a-z0-9_-]", "", type(module).__name__.lower())[: limits.MAX_ID] or "module",
         constants={key: arrays[key] for key in constants},
-        aliases=aliases,
+        metadata=("aliases", aliases) if aliases else None,
     )
     outputs = (replace(output, class_names=names),)
     card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=pinned)

@@ -86,7 +86,7 @@ def simulate(
             .safetensors file with its card, or a `Run` to continue.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path, a ``[data]`` table, or a PyTorch ``Dataset`` or ``DataLoader``.
-            For a model from `from_flower`, each entry is a ``NumPyClient`` or a `FlowerTrainer`.
+            For a model from `from_flower`, each entry is a ``ClientApp``, a ``NumPyClient`` or a `FlowerTrainer`.
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
             ``early_stopping`` rounds without a better score. It stops with a warning after ten aborted rounds in a row,
             or when the privacy budget is spent.

@@ -1,7 +1,8 @@
-"""Keep a list of unnamed arrays, as Flower exchanges them, in a ``.safetensors`` model file.
+"""Keep a list of arrays, as Flower exchanges them, in a ``.safetensors`` model file.
 
-Weights are stored as float32 with at least one axis. So a tensor's name records what the list needs back, as in
-``0003.float64.scalar``.
+Weights are stored as float32 with at least one axis. So each array has a label that records what the list needs back,
+as in ``0003.float64.scalar``. An array without a name is stored under its label. Named arrays keep their names, and the
+file's metadata holds their labels.
 """
 
 from __future__ import annotations
@@ -9,15 +10,19 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final
 
 import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 
+LABELS: Final = "labels"
+"""The key in the metadata whose value maps each label to its array's name."""
+
 
 def name_arrays(arrays: Sequence[Array], variances: Collection[int] | None = None) -> dict[str, Array]:
-    """Return the arrays under their names in a model file.
+    """Return the arrays under their labels.
 
     Args:
         arrays: The list.
@@ -79,16 +84,40 @@ def read_list(file: bytes) -> dict[str, Array]:
     Raises:
         ConfigError: The file was not made from a list of arrays.
     """
-    # Devices do not have the safetensors library.
-    start, arrays = 8 + int.from_bytes(file[:8], "little"), {}
+    arrays = {}
     try:
-        for name, entry in sorted(json.loads(file[8:start]).items()):
-            _, dtype, *marks = name.split(".")
+        start, header, names = _read_header(file)
+        for label, name in sorted((names or {each: each for each in header}).items()):
+            _, dtype, *marks = label.split(".")
             if np.dtype(dtype).name != dtype:
-                raise ValueError(name)
+                raise ValueError(label)
+            entry = header[name]
             data = memoryview(file)[start:][slice(*entry["data_offsets"])]
             values = np.frombuffer(data, "<f4" if entry["dtype"] == "F32" else dtype)
             arrays[name] = values.astype(dtype).reshape(() if "scalar" in marks else entry["shape"])
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise ConfigError("the model is not a list of arrays. Create it with fleetfed.from_flower()") from error
     return arrays
+
+
+def read_record(file: bytes) -> dict[str, Array]:
+    """Return the arrays of `read_list` under the keys of Flower's ``ArrayRecord``: their names, or their positions."""
+    arrays = read_list(file)
+    _, _, names = _read_header(file)
+    if names:
+        return arrays
+    return dict(zip(positions(len(arrays)), arrays.values(), strict=True))
+
+
+def positions(count: int) -> list[str]:
+    """Return the keys that an ``ArrayRecord`` gives to arrays without names."""
+    return [str(index) for index in range(count)]
+
+
+def _read_header(file: bytes) -> tuple[int, dict[str, Any], dict[str, str]]:
+    """Return where the values start, the tensors' entries, and the names by label if the arrays have names."""
+    # Devices do not have the safetensors library.
+    start = 8 + int.from_bytes(file[:8], "little")
+    header = json.loads(file[8:start])
+    metadata = header.pop("__metadata__", {})
+    return start, header, json.loads(metadata.get(LABELS, "{}"))

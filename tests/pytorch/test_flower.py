@@ -120,7 +120,7 @@ def test_client_that_does_not_match_the_model_raises_a_remedy(initial: Any, clie
         fleetfed.simulate(fleetfed.from_flower(initial, classes=2), [client] * 2, 1, progress=False)
 
 
-def test_the_tutorials_client_learns_and_passes_the_device_check(tmp_path: Path) -> None:
+def test_the_tutorials_app_learns_and_passes_the_device_check(tmp_path: Path) -> None:
     with Reader(tmp_path) as reader:
         output = "".join(reader.follow(step) for step in steps(ROOT / "docs/tutorials/from-flower.md"))
     (accuracy,) = re.findall(r"test accuracy: ([\d.]+)", output)
