@@ -80,7 +80,8 @@ def _take_next(graph: Graph, product: Any) -> bool:
     if kind in _ACTIVATIONS:
         activation = _ACTIVATIONS[kind]
     elif kind in (Operator.ADD, Operator.SUB, Operator.MUL) and _apply(graph, product, following, kind):
-        activation = following.builtinOptions.fusedActivationFunction
+        # An operator without options has no activation.
+        activation = getattr(following.builtinOptions, "fusedActivationFunction", _NONE)
     else:
         return False
     product.builtinOptions.fusedActivationFunction = activation

@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.network import LSTM, Network, Node
+from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
 
 KERNEL: Final = "kernel"
 BIAS: Final = "bias"
@@ -31,7 +31,7 @@ _ROLES: Final[dict[str, dict[str, int]]] = {
         for at, gate in enumerate(_GATES)
     },
 }
-"""The inputs of each operator that are weights. Constants of other operators, such as ADD and MUL, stay frozen."""
+"""The inputs of each operator that are weights. Other constants stay frozen, except for `_added_bias`."""
 _UNIFORM_PEAK: Final = 1.85
 """The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
 
@@ -73,23 +73,46 @@ def find_layers(network: Network) -> list[Layer]:
         constants = [node.input(place) for place in _ROLES.get(node.kind, {}).values()]
         constants = [each for each in constants if network.is_constant(each) and network.tensors[each].is_real]
         if constants:
-            users[node.kind, constants[0]].append(node)
-    uses: dict[int, int] = defaultdict(int)
+            # In the first step of an unrolled recurrent layer, the state on the left is a constant too.
+            users[node.kind, constants[-1 if node.kind == "BATCH_MATMUL" else 0]].append(node)
+    readers: dict[int, list[Node]] = defaultdict(list)
     for node in network.nodes:
         for tensor in node.inputs:
-            uses[tensor] += 1
-    layers = []
+            readers[tensor].append(node)
+    layers, added = [], {ABSENT}
     for nodes in users.values():
         weights = {}
         for role, place in _ROLES[nodes[0].kind].items():
             tensor = nodes[0].input(place)
             stored = network.tensors[tensor]
-            is_private = uses[tensor] == sum(each.input(place) == tensor for each in nodes)
+            is_private = len(readers[tensor]) == sum(each.input(place) == tensor for each in nodes)
             if network.is_constant(tensor) and stored.is_real and stored.is_own and is_private:
                 weights[role] = tensor
+        if "right" in weights:
+            bias, *others = {_added_bias(network, each, readers) for each in nodes}
+            if not others and bias not in added and len(readers[bias]) == len(nodes):
+                weights[BIAS] = bias
+                added.add(bias)
         if weights:
             layers.append(Layer(nodes=nodes, weights=weights))
     return layers
+
+
+def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]]) -> int:
+    """Return the float vector that is added to a matrix product, as ONNX writes a bias; else `ABSENT`."""
+    tensor = product.outputs[0]
+    vector = network.tensors[product.input(1)].shape[-1:]
+    # A recurrent layer first adds another product.
+    for _ in range(2):
+        if [each.kind for each in readers[tensor]] != ["ADD"]:
+            break
+        (addition,) = readers[tensor]
+        for number in addition.inputs:
+            stored = network.tensors[number]
+            if network.is_constant(number) and stored.is_own and stored.dtype.kind == "f" and stored.shape == vector:
+                return number
+        tensor = addition.outputs[0]
+    return ABSENT
 
 
 def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
@@ -113,7 +136,7 @@ def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
     """Return whether all kernels still have the uniform random values with which Keras and PyTorch begin."""
     peaks = []
     for layer in layers:
-        kernel = network.values(layer.weights.get(KERNEL, -1))
+        kernel = network.values(layer.weights.get(KERNEL, layer.weights.get("right", ABSENT)))
         if kernel is not None and kernel.size >= 100:
             peaks.append(np.abs(kernel).max() / max(np.sqrt(np.square(kernel).mean()), 1e-30))
     return bool(peaks) and bool(np.median(peaks) < _UNIFORM_PEAK)
