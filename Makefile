@@ -193,6 +193,18 @@ test-executors: .venv-executors/.ready ## Simulate on Dask, Ray and Globus Compu
 test-torch: .venv-torch/.ready ## Train PyTorch modules, pretrained models and Flower clients; downloads several gigabytes
 	.venv-torch/bin/python -m pytest -m torch tests/pytorch
 
+# The converters cannot share an environment, and onnx2tf needs Python 3.12. Neither environment has FleetFed.
+CONVERTERS := .venv-litert-torch/.ready .venv-onnx2tf/.ready
+$(CONVERTERS): .venv-%/.ready: deploy/requirements/%.txt | $(VENV)/.dev
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=3.12
+	$(BIN)/uv pip install --quiet --python $(@D)/bin/python --requirement $<
+	@touch $@
+
+.PHONY: converters test-converters
+converters: $(CONVERTERS)
+test-converters: $(VENV)/.dev converters ## Train what litert-torch and onnx2tf convert; needs micromamba and several gigabytes
+	$(BIN)/python -m pytest -m converters -rs tests/converters
+
 .PHONY: lint
 lint: $(VENV)/.dev ## Check style and import layers
 	$(BIN)/ruff check .

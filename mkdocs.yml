@@ -92,6 +92,7 @@ nav:
       - Train:
           - how-to/models.md
           - how-to/tflite.md
+          - how-to/convert.md
           - how-to/data.md
           - how-to/statistics.md
           - how-to/python.md

@@ -22,10 +22,13 @@ def imported(source: _Source, targets: Callable[[], Any] = lambda: None) -> Iter
         targets: returns the targets of some examples, which show the task, or None.
 
     Raises:
-        ConfigError: the file cannot be trained.
+        ConfigError: the file cannot be trained, or needs a converter.
     """
     from fleetfed.models import tflite_source
+    from fleetfed.models.formats import reject_other_formats
 
+    if source is not None:
+        reject_other_formats(str(source))
     if source is None or not tflite_source.is_ordinary(source):
         yield source
         return

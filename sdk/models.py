@@ -77,6 +77,8 @@ def build(
     options = {key: value for key, value in locals().items() if key != "model"}
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
+    if isinstance(model, str | Path):
+        reject_other_formats(str(model))
     if isinstance(model, str | Path) and tflite_source.is_tflite(model):
         listed = [outputs] if isinstance(outputs, str | int) else outputs
         return _import(Path(model), **options | {"outputs": list(map(str, listed))})
