@@ -108,11 +108,13 @@ def _apply(graph: Graph, product: Any, following: Any, kind: int) -> bool:
     if bias is None and len(product.inputs) > 2 and product.inputs[2] >= 0:
         return False
     bias = np.zeros(channels, np.float32) if bias is None else bias
+    # Layers with tied weights keep their common kernel if only a bias is added.
+    kernel_tensor = int(product.inputs[1])
     if kind == Operator.MUL:
         shape = [1] * kernel.ndim
         shape[axis] = channels
-        kernel, bias = kernel * values.reshape(shape), bias * values
+        kernel_tensor, bias = graph.add_constant(kernel * values.reshape(shape)), bias * values
     else:
         bias = bias + (values if kind == Operator.ADD else -values)
-    product.inputs = [int(product.inputs[0]), graph.add_constant(kernel), graph.add_constant(bias)]
+    product.inputs = [int(product.inputs[0]), kernel_tensor, graph.add_constant(bias)]
     return True

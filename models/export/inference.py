@@ -10,6 +10,7 @@ import copy
 from dataclasses import replace
 from typing import Any, Final
 
+from fleetfed.models.builder.flatfile import protect_views
 from fleetfed.models.export import folding, fusing, lowering
 from fleetfed.models.export.graph import Graph, constants, parse, write
 from fleetfed.models.export.standardization import remove_standardization
@@ -54,6 +55,7 @@ def make_inference_file(data: bytes, *, unpack: bool = False, standardized: Mode
             remove_standardization(graph, standardized)
         fusing.fuse(graph)
         lowering.lower(graph)
+    protect_views(model, model.subgraphs[0])
     if not free:
         for body in model.subgraphs:
             for tensor in body.tensors:
@@ -79,6 +81,9 @@ def _keep(model: Any, signature: Any) -> None:
     Each loop and branch gets its own subgraphs: loops with different weights may share one in the trained file.
     """
     kept = [copy.deepcopy(model.subgraphs[signature.subgraphIndex])]
+    # The other outputs only protect views, and most of those become constants.
+    returned = {end.tensorIndex for end in signature.outputs}
+    kept[0].outputs = [int(each) for each in kept[0].outputs if each in returned]
     for graph in kept:
         for operator in graph.operators:
             for name in _LINKS:

@@ -7,7 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.export.graph import Graph, Operator, parse
+from fleetfed.models.export.folding import settle_shapes
+from fleetfed.models.export.graph import Graph, Operator, parse, write
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.standardization import standardize
 from fleetfed.shared.errors import ConfigError
@@ -66,4 +67,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     # Both raise bare errors of many kinds.
     except Exception as error:
         raise ConfigError(f"TensorFlow's quantizer rejected the model: {error}") from error
-    return bytes(quantized)
+    # The quantizer writes 1 for a first axis that is a multiple of the batch, and TFLite Micro relies on that length.
+    model = parse(bytes(quantized))
+    settle_shapes(model)
+    return write(model)

@@ -23,7 +23,7 @@ ABSENT: Final = -1
 _KINDS: Final = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
 _DTYPES: Final = {
     getattr(schema.TensorType, name.upper()): np.dtype(name)
-    for name in ("float32", "float16", "int64", "int32", "int16", "int8", "uint8", "bool")
+    for name in ("float32", "float16", "int64", "int32", "int16", "int8", "uint8", "bool", "complex64")
 }
 _UNKNOWN: Final = np.dtype(object)
 _MOST_ENTRIES: Final = 200_000
@@ -106,7 +106,7 @@ class Network:
         if tensor == ABSENT or stored.raw is None:
             return None
         if stored.grid is not None:
-            return ((stored.raw - stored.grid.zero) * stored.grid.scale).astype(np.float32)
+            return np.asarray((stored.raw - stored.grid.zero) * stored.grid.scale, np.float32)
         return stored.raw.astype(np.float32) if stored.is_real else stored.raw
 
     def is_constant(self, tensor: int) -> bool:
@@ -213,7 +213,8 @@ def _stored(model: Any, number: int, tensor: Any) -> Stored:
 
 
 def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
-    if quantization is None or quantization.scale is None or not len(quantization.scale):
+    # Some converters write a scale of 0 for a tensor that is not quantized.
+    if quantization is None or not np.any(quantization.scale):
         return None
     sizes = [1] * len(shape)
     if len(quantization.scale) > 1:
@@ -263,7 +264,8 @@ def _named(numbers: Any, ends: Sequence[Any] | None, tensors: Sequence[Stored]) 
     if not listed or min(listed) < 0 or max(listed) >= len(tensors):
         raise ValueError("an input or an output is missing")
     named = {_text(each.name): int(each.tensorIndex) for each in ends or ()}
-    if sorted(named.values()) == sorted(listed):
+    # An export may return further tensors, to keep tflite-runtime from overwriting them.
+    if named and set(named.values()) <= set(listed):
         return named
     named = {tensors[each].name.removeprefix("serving_default_").removesuffix(":0"): each for each in listed}
     return named if len(named) == len(listed) else {f"tensor_{each}": each for each in listed}

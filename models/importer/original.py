@@ -55,6 +55,8 @@ class Original:
         if not np.prod(detail["shape"]):
             return np.empty(detail["shape"], detail["dtype"])
         values: Array = self._interpreter.get_tensor(detail["index"])
+        if values.dtype.kind == "c":
+            return np.stack([values.real, values.imag], -1)
         return real_values(values, detail) if detail["quantization"][0] else values
 
 

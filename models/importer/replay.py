@@ -14,6 +14,7 @@ from fleetfed.models.importer.autodiff.graph import Graph
 from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor
 from fleetfed.models.importer.network import LSTM, Network, Node
 from fleetfed.models.importer.rules import RULES, Call
+from fleetfed.models.importer.rules.shapes import PASSING
 from fleetfed.shared.errors import ConfigError
 
 _ACTIVATION_LIMITS: Final = {
@@ -26,6 +27,8 @@ _SATURATING: Final = frozenset(
     | {"RELU", "CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", "BATCH_MATMUL"}
 )
 """The operators whose results can leave the range of a quantized output."""
+_INDICES: Final = {"GATHER": 1, "EMBEDDING_LOOKUP": 0}
+"""Which input of a lookup holds the indices."""
 
 
 class Replay:
@@ -57,12 +60,14 @@ class Replay:
         self._before_activation = before_activation
         self._unclipped = unclipped
         self._known: dict[int, Tensor] = {}
+        self._integers: dict[int, Tensor] = {}
 
     def feed(self, given: Mapping[int, Tensor]) -> None:
         """Set tensors by their numbers. Each has the examples along its first axis, in any shape of the right size."""
         for number, x in given.items():
             stored = self._network.tensors[number]
             if x.stored.dtype != "float32":
+                self._integers[number] = x
                 x = x.apply("CAST", shape=x.shape)
             if number in self._network.inputs.values():
                 x = clip(x, *stored.limits)
@@ -88,7 +93,7 @@ class Replay:
     def run(self, node: Node) -> list[Tensor]:
         """Return the outputs of one operator whose inputs are known."""
         try:
-            results = RULES[node.kind](Call(self._network, node), *map(self._get, node.inputs))
+            results = RULES[node.kind](Call(self._network, node), *self._operands(node))
             listed = results if isinstance(results, list) else [results]
             return [self._finish(node, number, y) for number, y in zip(node.outputs, listed, strict=True)]
         except ValueError as error:
@@ -97,11 +102,22 @@ class Replay:
                 f"tensor with --output, such as {node.inputs[0]}"
             ) from error
 
+    def _operands(self, node: Node) -> list[Tensor | None]:
+        """Return an operator's inputs. Indices that were fed stay integers, because an int8 export rounds floats."""
+        operands = [self._get(each) for each in node.inputs]
+        if node.kind in _INDICES:
+            place = _INDICES[node.kind]
+            source = _source_of_indices(self._network, node.inputs[place])
+            operands[place] = self._integers.get(source, operands[place])
+        return operands
+
     def _get(self, number: int) -> Tensor | None:
         if number not in self._known and self._network.is_constant(number):
             tensor = self._weight(number)
             if tensor is None:
-                tensor = Tensor.of(self._graph, np.clip(self._network.values(number), -HUGE, HUGE, dtype=np.float32))
+                values = self._network.values(number)
+                assert values is not None
+                tensor = Tensor.of(self._graph, np.clip(values, -HUGE, HUGE, dtype=np.float32))
             self._known[number] = tensor.reshape(1, *self._network.tensors[number].shape)
         return self._known.get(number)
 
@@ -124,3 +140,24 @@ class Replay:
             low = 0.0
         # A quantizer rounds the range of a ReLU6, which has a faster operator.
         return clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)
+
+
+def _source_of_indices(network: Network, tensor: int) -> int:
+    """Return the earliest tensor with the same indices. Keras wraps negative ones, which devices reject."""
+    for node in reversed(network.nodes):
+        if tensor not in node.outputs:
+            continue
+        if node.kind in PASSING or node.kind == "CAST":
+            tensor = node.inputs[0]
+        elif node.kind in ("SELECT", "SELECT_V2") and _tests_sign(network, node.inputs[0], node.inputs[2]):
+            tensor = node.inputs[2]
+    return tensor
+
+
+def _tests_sign(network: Network, condition: int, tensor: int) -> bool:
+    """Return whether a condition is ``tensor < 0``."""
+    test = network.producer(condition)
+    if test is None or test.kind != "LESS" or test.inputs[0] != tensor:
+        return False
+    limit = network.values(test.inputs[1])
+    return limit is not None and not limit.any()

@@ -8,6 +8,7 @@ from typing import Final
 from fleetfed.models.builder.problems import Problem
 from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
 from fleetfed.models.importer.rules import RULES
+from fleetfed.models.importer.rules.spectra import COMPLEX
 from fleetfed.shared.errors import ConfigError
 
 _STATEFUL: Final = frozenset({"READ_VARIABLE", "SVDF", "RNN", "LSTM", "CIRCULAR_BUFFER"})
@@ -71,7 +72,8 @@ def _streams(network: Network, node: Node) -> bool:
 
 def _unreadable(network: Network, node: Node) -> list[str]:
     tensors = [network.tensors[each] for each in node.inputs + node.outputs if each != ABSENT]
-    return [each.name for each in tensors if each.dtype == object]
+    unknown = "O" if node.kind in COMPLEX else "Oc"
+    return [each.name for each in tensors if each.dtype.kind in unknown]
 
 
 def _operator_problem(network: Network, node: Node) -> Problem:

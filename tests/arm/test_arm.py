@@ -14,8 +14,12 @@ from fleetfed_testing import few_steps
 from fleetfed_testing.emulation import EmulatedSystem
 from fleetfed_testing.enrollment import EnrollmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared
+from fleetfed_testing.small_graphs import Writer, numbers
 
 from fleetfed.models import zoo
+from fleetfed.models.export.graph import encode
+from fleetfed.models.importer.build import build
+from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.identity import Identity
@@ -52,8 +56,28 @@ async def test_arm_device_trains_and_contributes_to_a_round(tmp_path: Path, arch
         assert row["outcome"] == "accepted"
 
 
+def pooling_network() -> bytes:
+    """Return an ordinary .tflite with three kinds of convolutions and both kinds of pooling."""
+    write, moves = Writer(1, 8, 8, 1), {"strideH": 1, "strideW": 1, "fusedActivationFunction": 1}
+    pool = {"options": "Pool2D", "strideH": 2, "strideW": 2, "filterHeight": 2, "filterWidth": 2}
+    x = write("CONV_2D", 0, numbers(4, 3, 3, 1), numbers(4), shape=(1, 8, 8, 4), options="Conv2D", **moves)
+    x = write("MAX_POOL_2D", x, shape=(1, 4, 4, 4), **pool)
+    depthwise = {"options": "DepthwiseConv2D", "depthMultiplier": 2, "strideH": 1, "strideW": 1}
+    x = write("DEPTHWISE_CONV_2D", x, numbers(1, 3, 3, 8) / 12, numbers(8) / 4, shape=(1, 4, 4, 8), **depthwise)
+    # Behind a ReLU that never clips, the next normalization would leave the offset a gradient of rounding errors.
+    x = write("TANH", x, shape=(1, 4, 4, 8))
+    x = write("CONV_2D", x, numbers(6, 1, 1, 8) / 3, numbers(6), shape=(1, 4, 4, 6), options="Conv2D", **moves)
+    x = write("AVERAGE_POOL_2D", x, shape=(1, 2, 2, 6), **pool)
+    x = write("FULLY_CONNECTED", x, numbers(3, 24) / 5, numbers(3), shape=(1, 3), options="FullyConnected")
+    write("SOFTMAX", x, shape=(1, 3), options="Softmax", beta=1.0)
+    return encode(write.graph.model)
+
+
 def unpack(name: str, directory: Path) -> Path:
-    """Write the built-in CNN, or a model of `tests/vectors`, with its card."""
+    """Write the built-in CNN, an imported one, or a model of `tests/vectors`, with its card."""
+    if name == "imported":
+        examples = np.random.default_rng(1).random((64, 8, 8, 1), dtype=np.float32)
+        return build(pooling_network(), ImportOptions(name=name, examples=examples)).save(directory)
     path, stored = directory / f"{name}.tflite", Path(__file__).parents[1] / "vectors" / f"task_{name}"
     if name == "digits":
         card, data = zoo.load_card(name), zoo.load(name).data
@@ -65,7 +89,7 @@ def unpack(name: str, directory: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", ["digits", "lstm", "depthwise"])
+@pytest.mark.parametrize("name", ["digits", "lstm", "depthwise", "imported"])
 def test_training_on_arm_matches_the_host_within_tolerance(tmp_path: Path, arch: str, name: str) -> None:
     model = unpack(name, tmp_path)
     EmulatedSystem(arch).run("-m", "fleetfed_testing.few_steps", model, tmp_path / "there.npz")

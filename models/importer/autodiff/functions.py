@@ -45,7 +45,9 @@ def clip(x: Tensor, low: float, high: float) -> Tensor:
         y = unary(_CLIPS[low, high], x)
     else:
         y = x
-        if low > -math.inf:
+        if low == 0:
+            y = unary("RELU", y)
+        elif low > -math.inf:
             y = elementwise("MAXIMUM", y, Tensor.of(x.graph, low))
         if high < math.inf:
             y = elementwise("MINIMUM", y, Tensor.of(x.graph, high))

@@ -58,8 +58,10 @@ def one_hot(indices: Tensor, depth: int) -> Tensor:
 
 
 def look_up(table: Tensor, indices: Tensor) -> Tensor:
-    """Return the rows of a matrix for float32 indices, in the shape (indices, columns)."""
-    flat = indices.reshape(-1).apply("CAST", shape=(indices.size,), dtype="int32")
+    """Return the rows of a matrix for float32 or int32 indices, in the shape (indices, columns)."""
+    flat = indices.reshape(-1)
+    if flat.stored.dtype != "int32":
+        flat = flat.apply("CAST", shape=flat.shape, dtype="int32")
     rows = table.apply("GATHER", flat.value, shape=(flat.size, table.shape[1]), options=options("Gather"))
     return record(rows, (table, lambda d: matmul(one_hot(flat, table.shape[0]), d, transpose_a=True)))
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
 from fleetfed.models.importer.autodiff.axes import merge_unchanged, merged
 from fleetfed.models.importer.autodiff.graph import options
 from fleetfed.models.importer.autodiff.tensor import Gradient, Tensor, record, spread, total
+
+_MOST_AXES: Final = 5
+"""Of a tensor that the runtimes pad or slice."""
 
 
 def transpose(x: Tensor, *order: int) -> Tensor:
@@ -39,6 +42,11 @@ def pad(x: Tensor, widths: Sequence[Sequence[int]], value: float = 0.0) -> Tenso
         return x
     shape = [size + sum(width) for size, width in zip(x.shape, widths, strict=True)]
     groups = merge_unchanged(x.shape, shape)
+    if len(groups) > _MOST_AXES:
+        first = np.zeros_like(widths)
+        axis = int(np.argmax(np.not_equal(x.shape, shape)))
+        first[axis] = widths[axis]
+        return pad(pad(x, first.tolist(), value), (widths - first).tolist(), value)
     amounts = x.graph.integers([np.sum(widths[group], axis=0) for group in groups])
     compact = x.reshape(*merged(x.shape, groups))
     if value:
@@ -62,6 +70,10 @@ def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
         return x
     if not all(shape):
         raise ValueError("a slice is empty")
+    if len(merge_unchanged(x.shape, shape)) > _MOST_AXES:
+        for axis, kept in enumerate(ranges):
+            x = cut_axis(x, axis, kept[0], kept[-1] + 1, abs(kept.step))
+        return x
     starts = [each.start for each in ranges]
     steps = [each.step if len(each) > 1 else 1 for each in ranges]
 

@@ -164,6 +164,9 @@ def elementwise(kind: str, a: Tensor, b: Tensor, activation: int = ActivationFun
     else:
         left, right = _with_rank(a.shape, len(shape)), _with_rank(b.shape, len(shape))
         groups = merge_broadcast(left, right)
+        # tflite-runtime 2.14 aborts if it must broadcast over more than four axes.
+        if len(groups) > 4:
+            return elementwise(kind, spread(a.reshape(*left), shape), spread(b.reshape(*right), shape), activation)
         left, right = merged(left, groups), merged(right, groups)
     fused = options(kind.title(), fusedActivationFunction=activation) if kind in _ARITHMETIC else None
     sizes = np.broadcast_shapes(left, right)

@@ -5,7 +5,7 @@ for n examples, or (1, *S) if it is the same for all. Every tensor is float32, a
 result may have any shape of the right size. A rule raises `ValueError` for a variant that it does not cover.
 """
 
-from fleetfed.models.importer.rules import arithmetic, layers, recurrent, shapes  # noqa: F401
+from fleetfed.models.importer.rules import arithmetic, layers, recurrent, shapes, spectra  # noqa: F401
 from fleetfed.models.importer.rules.table import RULES, Call
 
 __all__ = ["RULES", "Call"]

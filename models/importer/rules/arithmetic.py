@@ -11,6 +11,8 @@ from typing import Final
 import numpy as np
 
 from fleetfed.models.importer.autodiff import functions as f
+from fleetfed.models.importer.autodiff.graph import options
+from fleetfed.models.importer.autodiff.products import matmul
 from fleetfed.models.importer.autodiff.tensor import Tensor, record, sign, total, unary
 from fleetfed.models.importer.rules.table import RULES, Call, aligned, axis_of, rule
 
@@ -21,11 +23,13 @@ _ELEMENTWISE: Final[dict[str, Callable[..., Tensor]]] = {
     "ABS": f.absolute,
     "ADD": operator.add,
     "ADD_N": lambda *terms: reduce(operator.add, terms),
+    "CEIL": partial(unary, "CEIL"),
     "COS": f.cos,
     "DIV": operator.truediv,
     "ELU": lambda x: f.relu(x) + f.exp(x - f.relu(x)) - 1.0,
     "EQUAL": lambda a, b: 1.0 - f.step(f.absolute(a - b)),
     "EXP": f.exp,
+    "FLOOR": partial(unary, "FLOOR"),
     "GREATER": lambda a, b: f.step(a - b),
     "GREATER_EQUAL": lambda a, b: 1.0 - f.step(b - a),
     "HARD_SWISH": lambda x: x * f.clip(x + 3.0, 0.0, 6.0) * (1 / 6),
@@ -48,8 +52,8 @@ _ELEMENTWISE: Final[dict[str, Callable[..., Tensor]]] = {
     "RELU6": lambda x: f.clip(x, 0.0, 6.0),
     "RELU_0_TO_1": lambda x: f.clip(x, 0.0, 1.0),
     "RELU_N1_TO_1": lambda x: f.clip(x, -1.0, 1.0),
+    "ROUND": partial(unary, "ROUND"),
     "RSQRT": f.rsqrt,
-    "SELECT": lambda chosen, a, b: chosen * a + (1.0 - chosen) * b,
     "SELECT_V2": lambda chosen, a, b: chosen * a + (1.0 - chosen) * b,
     "SIGN": sign,
     "SIN": f.sin,
@@ -79,9 +83,17 @@ def cast(call: Call, x: Tensor) -> Tensor:
     return x
 
 
+@rule("SELECT")
+def select(call: Call, chosen: Tensor, a: Tensor, b: Tensor) -> Tensor:
+    """Unlike in SELECT_V2, a condition with fewer axes applies to the first ones."""
+    missing = len(a.shape) - len(chosen.shape)
+    return _ELEMENTWISE["SELECT_V2"](chosen.reshape(*chosen.shape, *[1] * missing), a, b)
+
+
 @rule("LEAKY_RELU")
 def leaky_relu(call: Call, x: Tensor) -> Tensor:
-    return f.relu(x) * (1 - call["alpha"]) + x * call["alpha"]
+    slope = float(call["alpha"])
+    return f.relu(x) * (1 - slope) + x * slope
 
 
 @rule("GELU")
@@ -105,6 +117,27 @@ def softmax(call: Call, x: Tensor) -> Tensor:
 @rule("L2_NORMALIZATION")
 def l2_normalization(call: Call, x: Tensor) -> Tensor:
     return x * f.rsqrt(f.maximum(total(f.square(x), [-1]), 1e-12))
+
+
+@rule("LOCAL_RESPONSE_NORMALIZATION")
+def local_response_normalization(call: Call, x: Tensor) -> Tensor:
+    channels = np.arange(x.shape[-1])
+    is_near = np.abs(np.subtract.outer(channels, channels)) <= call["radius"]
+    rows = x.reshape(-1, len(channels))
+    energy = matmul(f.square(rows), Tensor.of(x.graph, is_near * call["alpha"])) + call["bias"]
+    return rows * f.power(energy, Tensor.of(x.graph, -call["beta"]))
+
+
+@rule("CUMSUM")
+def cumulative_sum(call: Call, x: Tensor, _: Tensor) -> Tensor:
+    axis = axis_of(x, call.constant(1).item())
+    lines = x.reshape(-1, x.shape[axis], math.prod(x.shape[axis + 1 :]))
+
+    def accumulate(values: Tensor, *, reverse: bool) -> Tensor:
+        order = options("Cumsum", exclusive=call["exclusive"], reverse=reverse)
+        return values.apply("CUMSUM", x.graph.integers(1), shape=lines.shape, options=order)
+
+    return record(accumulate(lines, reverse=call["reverse"]), (x, partial(accumulate, reverse=not call["reverse"])))
 
 
 @rule("SUM")

@@ -51,7 +51,10 @@ def conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> T
     # XNNPACK runs a product with weights that change, but not such a convolution.
     if size == [1, 1] and groups == 1 and kernel.stored.content is None:
         x = cut(x, [slice(None), *(slice(None, None, stride) for stride in window.strides)])
-        return dense(x, kernel.reshape(filters, channels), bias)
+        if kernel.learns or bias is None:
+            return dense(x, kernel.reshape(filters, channels), bias)
+        # An export recognizes a product between two reshapes as a convolution.
+        return dense(x, kernel.reshape(filters, channels), None).reshape(*x.shape[:3], filters) + bias.reshape(-1)
     if groups == 1:
         return convolve(x, kernel, bias, window)
     parts, each = [], filters // groups
@@ -126,7 +129,8 @@ def average_pool(call: Call, x: Tensor) -> Tensor:
         starts = np.arange(call.shape()[axis + 1]) * window.strides[axis] - before
         counts.append(np.minimum(starts + window.size[axis], x.shape[axis + 2]) - np.maximum(starts, 0))
     ones = Tensor.of(x.graph, np.ones((1, *window.size, x.shape[4])))
-    return convolve(_padded(call, x, window), ones, None, window, depthwise=True) * (1 / np.outer(*counts))[..., None]
+    sums = convolve(_padded(call, x, window), ones, None, window, depthwise=True)
+    return sums * Tensor.of(x.graph, 1 / np.outer(*counts)[..., None])
 
 
 def _builtin_pool(call: Call, x: Tensor) -> Tensor:

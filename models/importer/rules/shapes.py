@@ -151,7 +151,7 @@ def space_to_batch(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     """Converters write a dilated convolution as a plain one between this operator and its inverse."""
     x = pad(x, [(0, 0), (0, 0), *call.constant(2).tolist(), (0, 0)])
     rows, columns = [*call.constant(1), 1][:2]
-    examples, batch, height, *_, channels = x.shape
+    examples, batch, height, channels = *x.shape[:3], x.shape[-1]
     x = transpose(x.reshape(examples, batch * height // rows, rows, -1), 0, 2, 1, 3)
     return transpose(x.reshape(examples * rows, -1, columns, channels), 0, 2, 1, 3)
 
@@ -160,7 +160,7 @@ def space_to_batch(call: Call, x: Tensor, *_: Tensor) -> Tensor:
 def batch_to_space(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     blocks = call.constant(1)
     rows, columns = [*blocks, 1][:2]
-    examples, batch, height, *_, channels = x.shape
+    examples, batch, height, channels = *x.shape[:3], x.shape[-1]
     sizes = np.multiply(x.shape[2:-1], blocks)
     x = transpose(x.reshape(examples * rows, columns, -1, channels), 0, 2, 1, 3)
     x = transpose(x.reshape(examples, rows, batch // (rows * columns) * height, -1), 0, 2, 1, 3)

@@ -46,6 +46,44 @@ def append(graph: Graph, kind: int, *inputs: Any, shape: tuple[int, ...], option
     return result
 
 
+class Writer:
+    """Writes an ordinary file operator by operator. Its input is tensor 0, of the given shape."""
+
+    def __init__(self, *shape: int) -> None:
+        self.graph = graph_of(*shape)
+        self.graph.model.signatureDefs = []
+
+    def __call__(self, kind: str, *inputs: Any, shape: tuple[int, ...], options: str = "", **values: Any) -> int:
+        """Append an operator. An input is a tensor's number or the values of a constant."""
+        listed = [each if isinstance(each, int) else np.asarray(each) for each in inputs]
+        code = getattr(schema.BuiltinOperator, kind)
+        result = append(self.graph, code, *listed, shape=shape, options=options)
+        if kind == "BROADCAST_TO":
+            self.graph.model.operatorCodes[-1].version = 2  # The runtimes have no version 1.
+        for name, value in values.items():
+            setattr(self.graph.body.operators[-1].builtinOptions, name, value)
+        return result
+
+    def retype(self, tensor: int, dtype: str) -> int:
+        """Give a tensor another type, such as ``INT32``, and return it."""
+        self.graph.body.tensors[tensor].type = getattr(schema.TensorType, dtype)
+        return tensor
+
+    def quantize(self, tensor: int, scale: float, zero: int) -> int:
+        """Make a tensor int8, and return it."""
+        grid = schema.QuantizationParametersT()
+        grid.scale, grid.zeroPoint = [scale], [zero]
+        self.graph.body.tensors[tensor].quantization = grid
+        return self.retype(tensor, "INT8")
+
+    def state(self, *shape: int) -> int:
+        """Add the variable tensor of a recurrent operator."""
+        tensor = schema.TensorT()
+        tensor.shape, tensor.isVariable = list(shape), True
+        self.graph.body.tensors.append(tensor)
+        return len(self.graph.body.tensors) - 1
+
+
 def kinds(graph: Graph) -> list[int]:
     """Return the kind of each operator, in order."""
     return [graph.kind(each) for each in graph.body.operators]
