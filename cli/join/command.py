@@ -83,8 +83,8 @@ def _join(options: argparse.Namespace) -> int:
         return _report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
         # A container joins again at every start, and a trial would keep its device offline each time.
-        changed = [each for each, change in zip(installations, changes, strict=True) if change]
-        return _try_and_run(changed, services)
+        new = [each for each, change in zip(installations, changes, strict=True) if change]
+        return _try_and_run(new, services)
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()

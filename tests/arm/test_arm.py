@@ -59,10 +59,10 @@ async def test_arm_device_trains_and_contributes_to_a_round(tmp_path: Path, arch
 def pooling_network() -> bytes:
     """Return an ordinary .tflite with three kinds of convolutions and both kinds of pooling."""
     write, moves = Writer(1, 8, 8, 1), {"strideH": 1, "strideW": 1, "fusedActivationFunction": 1}
-    pool = {"options": "Pool2D", "strideH": 2, "strideW": 2, "filterHeight": 2, "filterWidth": 2}
+    pool: dict[str, Any] = {"options": "Pool2D", "strideH": 2, "strideW": 2, "filterHeight": 2, "filterWidth": 2}
     x = write("CONV_2D", 0, numbers(4, 3, 3, 1), numbers(4), shape=(1, 8, 8, 4), options="Conv2D", **moves)
     x = write("MAX_POOL_2D", x, shape=(1, 4, 4, 4), **pool)
-    depthwise = {"options": "DepthwiseConv2D", "depthMultiplier": 2, "strideH": 1, "strideW": 1}
+    depthwise: dict[str, Any] = {"options": "DepthwiseConv2D", "depthMultiplier": 2, "strideH": 1, "strideW": 1}
     x = write("DEPTHWISE_CONV_2D", x, numbers(1, 3, 3, 8) / 12, numbers(8) / 4, shape=(1, 4, 4, 8), **depthwise)
     # Behind a ReLU that never clips, the next normalization would leave the offset a gradient of rounding errors.
     x = write("TANH", x, shape=(1, 4, 4, 8))

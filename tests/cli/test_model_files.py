@@ -31,7 +31,8 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     assert call(capsys, "model", "export", said["model"], "--out", "current.tflite")[0] == 0
     code, said = call(capsys, "model", "build", "current.tflite", "--add-classes", 1, "--name", "more")
     card = ModelCard.decode(Path(said["card"]).read_bytes())
-    assert (card.classes, card.inputs[0].unit, card.inputs[0].range) == (11, "ink", pytest.approx((0, 1)))
+    assert (card.classes, card.inputs[0].unit) == (11, "ink")
+    assert card.inputs[0].range == pytest.approx((0, 1))
 
     before = Path("models/more.tflite").read_bytes()
     assert call(capsys, "model", "build", "models/more.tflite", "--out", "copy")[0] == 0

@@ -62,7 +62,7 @@ def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module, source = importlib.import_module("fleetfed.models.builder.build"), tmp_path / "net.keras"
-    loaded = []
+    loaded: list[object] = []
 
     def load(*_: object, **__: object) -> None:
         if not loaded:

@@ -75,7 +75,7 @@ def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_pat
 
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path))
     first, second = (keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, "softmax")]) for _ in range(2))
-    lines = []
+    lines: list[str] = []
     builder.build(first, batch=4, tell=lines.append)
     built = builder.build(second, batch=4, tell=lines.append)
     assert sum(line.startswith("Converting") for line in lines) == 1

@@ -42,7 +42,7 @@ def test_examples_of_another_shape_are_rejected_as_on_a_device() -> None:
 
 
 def test_filters_of_very_different_lengths_learn_at_the_same_relative_rate() -> None:
-    graph, lengths = graph_of(1, 30), np.float32([[0.02], [0.02], [0.02], [20.0]])
+    graph, lengths = graph_of(1, 30), np.array([[0.02], [0.02], [0.02], [20.0]], np.float32)
     kernel = numbers(4, 30) * lengths
     hidden = append(graph, Operator.FULLY_CONNECTED, 0, kernel, numbers(4), shape=(1, 4), options="FullyConnected")
     dense(graph, hidden, 2)
@@ -60,13 +60,15 @@ def test_uniform_random_weights_get_a_higher_learning_rate_than_trained_ones() -
     for operator in graph.body.operators:
         shape = graph.body.tensors[operator.inputs[1]].shape
         graph.make_constant(operator.inputs[1], np.random.default_rng(0).uniform(-0.3, 0.3, shape).astype(np.float32))
-    assert (trained.learning_rate, imported(graph).card.optimizer.learning_rate) == (1e-4, 1e-3)
+    rates = [each.learning_rate for each in (trained, imported(graph).card.optimizer) if each]
+    assert rates == [1e-4, 1e-3]
 
 
 def test_last_layers_leave_a_frozen_base_whose_features_give_the_same_answers() -> None:
     graph = perceptron(400, 300, 8, 3, ending=Operator.SOFTMAX)
     built, x = imported(graph, last_layers=1), numbers(5, 400)
     model = Model(built.data, built.card)
+    assert built.card.features
     assert (built.card.parameters, built.card.features.size) == (8 * 3 + 3, 8)
     assert model.infer(model.after_base(x)) == pytest.approx(run_as_application(encode(graph.model), x), abs=1e-5)
     packed = imported(graph, last_layers=1, frozen="int8")
@@ -75,6 +77,7 @@ def test_last_layers_leave_a_frozen_base_whose_features_give_the_same_answers() 
 
 def test_autoencoder_with_a_frozen_base_keeps_its_input_as_the_target() -> None:
     built, x = imported(perceptron(400, 300, 8, 400), last_layers=1), numbers(40, 400)
+    assert built.card.features
     assert built.card.features.inputs == ("x",)
     run = fleetfed.simulate(Run(model=built.data, card=built.card), [x[:20], x[20:]], 1, workers=1, progress=False)
     assert run.history[0]["outcome"] == "committed"

@@ -88,7 +88,7 @@ def source(name):
     # The last scores need a wide quantized range, because training does not keep them in it.
     bias = model.weights[-1]
     if bias.shape == (3,):
-        bias.assign(bias + np.float32([-1.5, 0, 1.5]))
+        bias.assign(bias + np.array([-1.5, 0, 1.5], np.float32))
     (fed,) = model.inputs
     x = rng.random((32, *fed.shape[1:])) * (WORDS if fed.dtype == "int32" else 1)
     return model, x.astype(fed.dtype)
@@ -217,7 +217,7 @@ def test_legacy_uint8_file_trains_and_is_written_back():
     assert error < min(TOLERANCES["uint8"], distance(in_litert(original, x), scores) / 2)
 
 
-EXPORTED = [(name, "float32", {}) for name in MODELS] + [
+EXPORTED: list[tuple[str, str, dict[str, object]]] = [(name, "float32", {}) for name in MODELS] + [
     ("mobile", "int8", {}),
     ("mobile", "float32", {"classes": 5}),
     ("mobile", "int8", {"classes": 5, "last_layers": 1}),

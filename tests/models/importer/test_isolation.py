@@ -90,7 +90,7 @@ def test_file_that_crashes_the_runtime_gives_an_error() -> None:
     model = parse(ORIGINAL)
     # The kernel divides by the stride.
     model.subgraphs[0].operators[0].builtinOptions.strideW = 0
-    model.subgraphs[0].tensors[model.subgraphs[0].inputs[0]].quantization.scale = np.float32([1e30])
+    model.subgraphs[0].tensors[model.subgraphs[0].inputs[0]].quantization.scale = np.array([1e30], np.float32)
     with pytest.raises(CannotBuildError, match="convert the model again"):
         isolation.import_model(encode(model), OPTIONS)
 

@@ -46,7 +46,7 @@ def perceptron(inputs: int, *units: int, ending: int | None = None) -> Graph:
     for at, each in enumerate(units):
         last = dense(graph, last, each, relu=at < len(units) - 1)
     if ending == Operator.SOFTMAX:
-        append(graph, ending, last, shape=(1, units[-1]), options="Softmax")
+        append(graph, Operator.SOFTMAX, last, shape=(1, units[-1]), options="Softmax")
         graph.body.operators[-1].builtinOptions.beta = 1.0
     elif ending is not None:
         append(graph, ending, last, shape=(1, units[-1]))

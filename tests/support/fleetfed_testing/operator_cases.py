@@ -116,8 +116,8 @@ def check(case: Case, tmp_path: Path) -> None:
     else:
         write = Writer(1, _INPUTS)
         dense = write("FULLY_CONNECTED", 0, kernel, bias, shape=(1, size), options="FullyConnected")
-        fed = write("SIN", write("RESHAPE", dense, np.int32(case.shape), shape=case.shape), shape=case.shape)
-        write("RESHAPE", case.write(write, fed, weights), np.int32([1, -1]), shape=(1, scores.shape[1]))
+        fed = write("SIN", write("RESHAPE", dense, np.array(case.shape, np.int32), shape=case.shape), shape=case.shape)
+        write("RESHAPE", case.write(write, fed, weights), np.array([1, -1], np.int32), shape=(1, scores.shape[1]))
         data = encode(write.graph.model)
     kinds = {node.kind for node in read_network(data).nodes}
     assert case.operators <= kinds, f"the file has only {sorted(kinds)}"

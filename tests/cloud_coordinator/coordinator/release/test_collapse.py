@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from fleetfed_testing.small_models import with_output, write_model
@@ -57,7 +58,7 @@ async def test_a_lasting_collapse_is_released_only_if_an_operator_names_it(ungua
     assert (named(world), await unguarded.warnings()) == ([26], "")
 
 
-async def run(fleet: Fleet, *scores: float, **settings: object) -> None:
+async def run(fleet: Fleet, *scores: float, **settings: Any) -> None:
     assert (await fleet.world.ask(Command.ROUND_START, rounds=len(scores), **settings)).error == ""
     await score(fleet, *scores)
 

@@ -4,7 +4,7 @@ from fleetfed_testing.operator_cases import MARKS, Case, check, tf
 
 pytestmark = MARKS
 
-ROW = np.float32([0.3, -0.7, 1.1, 0.2])
+ROW = np.array([0.3, -0.7, 1.1, 0.2], np.float32)
 IMAGE = (1, 3, 4, 6)
 
 
@@ -24,7 +24,10 @@ def levels(x):
 
 def write_select(write, x, w):
     chosen = write(
-        "GREATER", write("SUM", x, np.int32([1]), shape=(4,), options="Reducer"), np.float32([0]), shape=(4,)
+        "GREATER",
+        write("SUM", x, np.array([1], np.int32), shape=(4,), options="Reducer"),
+        np.array([0], np.float32),
+        shape=(4,),
     )
     return write("SELECT", write.retype(chosen, "BOOL"), x, write("EXP", x, shape=(4, 4)), shape=(4, 4))
 

@@ -25,7 +25,7 @@ def sliced(name, index, shape, begin, end, strides, **masks):
 
 def write_axes(write, x, w):
     squeezed = write("SQUEEZE", x, shape=(3, 4), options="Squeeze", squeezeDims=[0])
-    return write("EXPAND_DIMS", squeezed, np.int32([-1]), shape=(3, 4, 1))
+    return write("EXPAND_DIMS", squeezed, np.array([-1], np.int32), shape=(3, 4, 1))
 
 
 def write_quantization(write, x, w):
@@ -67,7 +67,7 @@ CASES = [
         "BROADCAST_TO",
         lambda x, w: tf.broadcast_to(x, [2, 3, 5, 4]),
         (3, 1, 4),
-        lambda write, x, w: write("BROADCAST_TO", x, np.int32([2, 3, 5, 4]), shape=(2, 3, 5, 4)),
+        lambda write, x, w: write("BROADCAST_TO", x, np.array([2, 3, 5, 4], np.int32), shape=(2, 3, 5, 4)),
     ),
     Case("REVERSE_V2", lambda x, w: tf.reverse(x, [1, 2]), IMAGE),
     Case("GATHER_ND", lambda x, w: tf.gather_nd(x, [[[0, 3, 1], [0, 0, 5]], [[0, 3, 1], [0, 2, 2]]]), IMAGE),
