@@ -2,7 +2,8 @@
 
 MODELS is a directory with MLPerf Tiny's published .tflite files and its ``pretrainedResnet.h5``. IMAGES is an .npz with
 at least 2,064 images of CIFAR-10 as ``x`` and ``y``. Every file is built as users do it, with `fleetfed model build`.
-Times are CPU times, with those of child processes. The Keras file needs TensorFlow, and is kept in --runs.
+Times are CPU times, with those of child processes. The Keras file needs TensorFlow. It and the simulations are
+kept in --runs, so a second call resumes.
 
 For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds with default
 settings. The Keras original has no optimizer in its file, so it gets the one that an import chooses. The next 64 clean
@@ -20,6 +21,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import warnings
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
@@ -103,17 +105,18 @@ def int8_accuracy(file: bytes, x: Any, y: Any) -> float:
 
 def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list[int]) -> bool:
     blurred = sum(np.roll(clean, shift, 2) for shift in (-1, 0, 1)) / 3
-    x = (blurred * np.float32([0.6, 0.5, 0.35])).astype(np.float32)
+    x = (blurred * np.array([0.6, 0.5, 0.35], np.float32)).astype(np.float32)
     devices = [(x[first : first + 200], y[first : first + 200]) for first in range(0, 1000, 200)]
     test = x[1064:2064], y[1064:2064]
     print(f"\nThe int8 file, untrained: {int8_accuracy(original.read_bytes(), *test):.1f} %")
     print(f"{'start':<12}{'seed':>5}{'trained %':>11}{'written back %':>16}", flush=True)
-    trained: dict[str, list[float]] = {"keras": [], "restored": [], "folded": []}
+    trained: dict[str, list[float]] = {"folded": [], "restored": [], "keras": []}
     losses: dict[str, list[float]] = {"restored": [], "folded": []}
     for name, accuracies in trained.items():
         settings: dict[str, Any] = {"optimizer": "adam", "learning_rate": 1e-4} if name == "keras" else {}
         for seed in seeds:
             start = as_run(runs / f"{name}.tflite")
+            settings["checkpoint"] = runs / f"{name}-{seed}-{start.sha256[:8]}.checkpoint"
             run = fleetfed.simulate(start, devices, 5, seed=seed, workers=1, progress=False, **settings)
             accuracies.append(100 * float(np.mean(run.predict(test[0]).argmax(1) == test[1])))
             row = f"{name:<12}{seed:5}{accuracies[-1]:11.1f}"
@@ -138,7 +141,7 @@ def compare_second_builds(models: Path, runs: Path) -> bool:
         first, second = (build(models / KERAS, runs, "again", cache=cache) for _ in range(2))
         in_python = []
         for directory in ("", cache):
-            command, environment = [sys.executable, "-c", script, models / KERAS], {"FLEETFED_CACHE": directory}
+            command, environment = [sys.executable, "-c", script, str(models / KERAS)], {"FLEETFED_CACHE": directory}
             done = subprocess.run(command, check=True, capture_output=True, env=os.environ | environment)
             in_python.append(float(done.stdout.split()[-1]))
     print(f"\n{'Keras ResNet-8':<24}{'first s':>9}{'second s':>10}{'ratio':>7}")
@@ -155,6 +158,7 @@ def main() -> int:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--runs", type=Path, default=Path("runs/imported"), help="where built files are kept")
     options = parser.parse_args()
+    warnings.filterwarnings("ignore", "data of .* looks like raw units")
     options.runs.mkdir(parents=True, exist_ok=True)
     stored, original = np.load(options.images), options.models / INT8
     clean = stored["x"].astype(np.float32)

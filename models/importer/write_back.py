@@ -127,7 +127,7 @@ def _store_layer(network: Network, layer: Layer, values: Mapping[str, Floats]) -
     if KERNEL in values:
         _widen_scales(network, layer, values)
     for role, each in values.items():
-        _store(network.tensors[layer.weights[role]], each)
+        _store(network.tensors[layer.weights[role]], each, layer.filter_axes(each) if role == KERNEL else ())
 
 
 def _widen_scales(network: Network, layer: Layer, values: Mapping[str, Floats]) -> None:
@@ -159,14 +159,35 @@ def _growth(tensor: Stored, values: Floats) -> Floats:
     return growth
 
 
-def _store(tensor: Stored, values: Floats) -> None:
+def _store(tensor: Stored, values: Floats, filter_axes: tuple[int, ...]) -> None:
     assert tensor.raw is not None
     if tensor.grid is None:
         largest = np.finfo(tensor.dtype).max
         tensor.raw[...] = np.clip(values, -largest, largest)
         return
-    steps = np.rint(values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38))
-    tensor.raw[...] = np.clip(steps + tensor.grid.zero, *_integer_limits(tensor))
+    steps = values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)
+    rounded = np.rint(steps)
+    if filter_axes and values.ndim == 4:
+        rounded = _keep_sums(rounded, steps, (1, 2))
+    if filter_axes:
+        rounded = _keep_sums(rounded, steps, filter_axes)
+    tensor.raw[...] = np.clip(rounded + tensor.grid.zero, *_integer_limits(tensor))
+
+
+def _keep_sums(rounded: Array, exact: Array, axes: tuple[int, ...]) -> Array:
+    """Round the closest calls the other way, until the errors along some axes cancel (SQuant, Guo et al. 2022).
+
+    Fine-tuning moves most weights by less than half a step, so plain rounding would undo it. A filter's inputs are
+    correlated, so its output depends mostly on the sums of its weights.
+    """
+    last = tuple(range(-len(axes), 0))
+    errors = np.moveaxis(rounded - exact, axes, last)
+    rows = errors.reshape(*errors.shape[: last[0]], -1)
+    excess = np.rint(rows.sum(-1, keepdims=True))
+    ranks = np.argsort(np.argsort(-rows * np.sign(excess), kind="stable"), kind="stable")
+    flips = np.sign(excess) * (ranks < np.abs(excess))
+    corrected: Array = rounded - np.moveaxis(flips.reshape(errors.shape), last, axes)
+    return corrected
 
 
 def _integer_limits(tensor: Stored) -> tuple[float, float]:

@@ -68,6 +68,23 @@ def test_weights_that_outgrow_their_scale_widen_it_instead_of_saturating() -> No
     assert np.abs(found - Model(trained, built.card).infer(x)).mean() < 0.004
 
 
+def test_change_of_less_than_half_a_step_in_every_weight_survives_in_each_filters_sum() -> None:
+    built, network = imported(ORIGINAL), read_network(ORIGINAL)
+    layer = find_layers(network)[-1]
+    before = network.tensors[layer.weights["kernel"]]
+    step = before.grid.scale / gain_of(network, layer, "kernel")
+    part = built.card.table.splits()[-2]
+
+    def lower(weights):
+        weights[part] -= np.broadcast_to(0.3 * step * np.sign(before.raw), before.raw.shape).ravel()
+        return weights
+
+    after = read_network(write_back(ORIGINAL, changed(built, lower), built.card)).tensors[layer.weights["kernel"]]
+    moved = (after.raw.astype(int) - before.raw).sum(1)
+    assert moved == pytest.approx(-0.3 * np.sign(before.raw).sum(1), abs=0.51)
+    assert moved.any()
+
+
 def test_float_file_gets_exactly_the_trained_weights() -> None:
     original, x = encode(perceptron(6, 9, 4).model), numbers(5, 6)
     built = imported(original)
