@@ -11,7 +11,7 @@ class Check(StrEnum):
     """A check. Releases compare their results by these names, so the names never change."""
 
     PROCESS = "process"
-    """The service runs, and does not restart."""
+    """The service runs, can read its state, and does not restart."""
     CONNECTION = "connection"
     HEALTH = "health"
     """The status of a connected service shows no problem, as for `fleetfed join --check`."""

@@ -24,7 +24,7 @@ from fleetfed.cli.join.unit import render_unit, unit_word
 from fleetfed.shared.assignments import split_assignment
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.system import console
+from fleetfed.shared.system import console, health
 from fleetfed.shared.system.files import write_atomic
 
 _UNITS: Final = Path("/etc/systemd/system")
@@ -146,6 +146,9 @@ def wait(service: LocalService, seconds: float) -> Outcome:
         if unit["SubState"] in ("auto-restart", "failed"):
             return Outcome({Check.PROCESS: _last_words(name, "it exited")})
         problem = service.problem(int(unit["MainPID"]))
+        if health.WAITS in problem:
+            # It tells systemd that it is ready, but it is as useless as one that has exited.
+            return Outcome({Check.PROCESS: problem})
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and said != "not connected"
         now = time.monotonic()

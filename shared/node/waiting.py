@@ -139,7 +139,7 @@ class WaitingService(Service):
 
     def not_ready_reason(self) -> str:
         """Return what cannot be read, and the remedy."""
-        return f"the {self._role} takes part in no round: {self._error}"
+        return f"the {self._role} {health.WAITS} {self._error}"
 
     def status(self) -> dict[str, object]:
         """Return the entries of the last run, because a device continues its history and its counts from them."""

@@ -22,6 +22,8 @@ PAUSE: Final = 0.25
 """Least seconds between two writes of a status file, so that a burst of changes shares one."""
 OLD: Final = 60.0
 """Seconds after which a status file counts as left by a dead or hanging program."""
+WAITS: Final = "takes part in no round:"
+"""Marks the problem of a service that runs only to report that it cannot read its state."""
 
 
 def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> str:

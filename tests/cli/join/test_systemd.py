@@ -1,0 +1,19 @@
+import pytest
+
+from fleetfed.cli.join import systemd
+from fleetfed.cli.join.outcome import Check, Outcome
+from fleetfed.cli.join.services import LocalService
+from fleetfed.cli.join.upgrade import upgrade
+from fleetfed.shared.control.errors import CommandFailedError
+
+
+def test_release_that_cannot_read_its_state_is_rolled_back_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    problem = "the gateway takes part in no round: trust.bin is corrupt"
+    monkeypatch.setattr(systemd, "_show", lambda *_: {"ActiveState": "active", "SubState": "running", "MainPID": "7"})
+    monkeypatch.setattr(systemd, "_run", lambda *_: problem)
+    monkeypatch.setattr(LocalService, "problem", lambda *_: problem)
+    new = systemd.wait(systemd.local_service("gateway"), 0)
+    old = Outcome({Check.PROCESS: "", Check.CONNECTION: "not connected"})
+    with pytest.raises(CommandFailedError, match="rolled back"):
+        upgrade(lambda: {"gateway": new}, lambda _: {"gateway": old})
+    assert new.failure == problem
