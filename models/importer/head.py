@@ -27,7 +27,7 @@ def with_new_head(network: Network, classes: int, *, multi_label: bool) -> Netwo
     network, _ = _without_squash(network)
     head = _find_head(network)
     if head is None:
-        network = _with_dense_layer(network)
+        network = _with_dense_layer(_without_product(network))
         head = network.nodes[-1]
     shape = classes, *network.tensors[head.inputs[1]].shape[1:]
     # Small weights keep the first gradients from disturbing the trained layers. PCG64's raw output never changes.
@@ -76,6 +76,21 @@ def _find_head(network: Network) -> Node | None:
         return None
     has_relu = node.options.get("fusedActivationFunction") or network.tensors[node.outputs[0]].limits[0] == 0
     return None if has_relu else node
+
+
+def _without_product(network: Network) -> Network:
+    """Remove a last layer that is a matrix product with an optional addition, as ONNX can write a dense layer."""
+    (output,) = network.outputs.values()
+    node = last_operator(network, output)
+    if node is not None and node.kind == "ADD" and not node.options.get("fusedActivationFunction"):
+        terms = [each for each in node.inputs if not network.is_constant(each)]
+        node = last_operator(network, terms[0]) if len(terms) == 1 else None
+    if node is None or node.kind != "BATCH_MATMUL" or not network.is_constant(node.inputs[1]):
+        return network
+    # A quantizer leaves a ReLU to the range, and the output then holds features.
+    if node.options.get("adjX") or network.tensors[output].limits[0] == 0:
+        return network
+    return replace(network.ending_at({"y": node.inputs[0]}), inputs=network.inputs)
 
 
 def _with_weights(network: Network, head: Node, kernel: NDArray[Any], bias: NDArray[Any]) -> Network:

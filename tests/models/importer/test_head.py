@@ -1,6 +1,7 @@
 import numpy as np
 import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron
+from fleetfed_testing.small_graphs import append, numbers
 
 import fleetfed
 from fleetfed.models.export.graph import Operator
@@ -39,3 +40,11 @@ def test_network_that_ends_in_features_gets_a_dense_layer_after_them() -> None:
 def test_class_cannot_be_added_to_a_single_sigmoid() -> None:
     with pytest.raises(ConfigError, match="Use --classes for a new head"):
         imported(perceptron(6, 1, ending=Operator.LOGISTIC), add_classes=1)
+
+
+def test_head_that_is_a_product_and_an_addition_is_replaced() -> None:
+    graph = perceptron(6, 9, ending=Operator.TANH)
+    hidden = graph.body.outputs[0]
+    product = append(graph, Operator.BATCH_MATMUL, hidden, numbers(9, 2), shape=(1, 2), options="BatchMatMul")
+    append(graph, Operator.ADD, product, numbers(2), shape=(1, 2), options="Add")
+    assert [slot.shape for slot in imported(graph, classes=5).card.tensors] == [(9, 6), (9,), (5, 9), (5,)]
