@@ -39,3 +39,11 @@ def test_scores_without_a_softmax_or_targets_are_a_regression_with_a_note() -> N
 def test_reconstruction_of_another_shape_is_rejected() -> None:
     with pytest.raises(ConfigError, match="same shape as the input"):
         imported(perceptron(5, 3), task="reconstruction")
+
+
+@pytest.mark.parametrize(
+    ("units", "ending", "y", "task"),
+    [(1, None, LABELS % 2, "regression"), (4, Operator.LOGISTIC, None, "multi_label"), (5, None, None, "autoencoder")],
+)
+def test_every_inferred_task_is_named_in_a_note(units, ending, y, task) -> None:
+    assert any(task in note for note in imported(perceptron(5, units, ending=ending), y=y).notes)
