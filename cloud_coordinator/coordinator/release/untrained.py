@@ -60,11 +60,15 @@ def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
 def _has_uniform_filters(tensors: dict[str, NDArray[np.float32]]) -> bool:
     """Return whether all kernels of an imported model are still uniformly random.
 
-    A converter drops biases that are all zero, and the importer scales each filter. So only a filter's shape tells.
+    A converter drops biases that are all zero, and the importer scales each filter. So a filter's shape must tell,
+    unless a dense layer's bias has left the range that PyTorch draws it from.
     """
     peaks = []
     for name, kernel in tensors.items():
         if _IMPORTED_KERNEL.fullmatch(name) and kernel[0].size >= _SHORTEST_FILTER:
+            bias = tensors.get(name.replace("/kernel", "/bias"))
+            if name.startswith("fully") and bias is not None and np.abs(bias).max() > 1.1 / math.sqrt(kernel[0].size):
+                return False
             filters = np.abs(kernel.reshape(len(kernel), -1), dtype=np.float64)
             sizes = np.sqrt(np.square(filters).mean(1))
             peaks.append(np.median(filters.max(1) / np.maximum(sizes, 1e-30)))

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
-from fleetfed_testing.deployed import DIGITS_INT8, imported
+from fleetfed_testing.deployed import DIGITS_INT8, imported, perceptron
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
@@ -130,3 +130,11 @@ async def test_a_model_trained_elsewhere_is_released_and_is_a_rollback_target(
     assert named(world) == [3]
     await world.ask(Command.RELEASE_ROLLBACK)
     assert named(world) == [2]
+
+
+@pytest.mark.parametrize(("largest_bias", "expected"), [(0.17, True), (0.7, False)])
+def test_a_small_imported_head_that_looks_uniform_is_judged_by_its_bias(largest_bias: float, expected: bool) -> None:
+    built = imported(perceptron(32, 3))
+    kernel, file = np.tile(np.linspace(-0.3, 0.3, 32), 3), bytearray(built.data)
+    write_weights(file, built.card.table, np.append(kernel, [0.05, -largest_bias, 0.1]).astype(np.float32))
+    assert is_untrained(bytes(file), built.card) is expected
