@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,11 @@ def is_ordinary(source: str | Path) -> bool:
     """Return whether a model's name refers to an existing .tflite file without a card."""
     path = Path(source)
     return is_tflite(path) and path.is_file() and not path.with_suffix(".card").exists()
+
+
+def is_original_of(path: Path, trainable: bytes) -> bool:
+    """Return whether a trainable model was imported from this file. Such a model holds the file's hash."""
+    return is_tflite(path) and path.is_file() and hashlib.sha256(path.read_bytes()).digest() in trainable
 
 
 def build(path: Path, **options: Any) -> BuiltModel:

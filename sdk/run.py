@@ -276,13 +276,15 @@ class Run:
         """Write the model file and its card, and return the path of the model file.
 
         Raises:
-            ConfigError: The path's suffix does not match the model's format.
+            ConfigError: The path's suffix does not match the model's format, or the model was imported from that file.
         """
         path = Path(path)
         if path.suffix != self.card.suffix:
             raise ConfigError(
                 f"{path}: the file name must end in {self.card.suffix}. For a Keras model, use to_keras()"
             )
+        if tflite_source.is_original_of(path, self.model):
+            raise ConfigError(f"saving would overwrite {path}, which to_tflite() needs. Choose another name")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(self.model)
         path.with_suffix(".card").write_bytes(self.card.encode())

@@ -54,6 +54,14 @@ def test_simulate_never_overwrites_the_original(capsys) -> None:
     assert "would overwrite deployed.tflite" in capsys.readouterr().err
 
 
+def test_saving_a_run_never_overwrites_the_original() -> None:
+    imported = fleetfed.build("deployed.tflite")
+    with pytest.raises(ConfigError, match="would overwrite deployed"):
+        imported.save("deployed.tflite")
+    assert Path("deployed.tflite").read_bytes() == DIGITS_INT8.read_bytes()
+    assert imported.save(imported.save("other.tflite")).read_bytes() == imported.model
+
+
 def test_check_lists_the_problem_of_an_ordinary_file(capsys) -> None:
     Path("detector.tflite").write_bytes(encode(with_custom_operator(perceptron(6, 4), "Decode").model))
     code, said = call(capsys, "model", "check", "detector.tflite")
