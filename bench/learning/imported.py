@@ -30,7 +30,9 @@ import numpy as np
 from ai_edge_litert.interpreter import Interpreter
 
 import fleetfed
+from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
+from fleetfed.shared.model.interpreter import Adam, Model
 
 PARTS: Final = ("build", "step", "drift", "cache")
 INT8: Final = "pretrainedResnet_quant.tflite"
@@ -64,15 +66,25 @@ def step_cost(model: Path) -> dict[str, float]:
     return cost
 
 
+def losses_on_one_batch(path: Path) -> tuple[float, float]:
+    """Return the loss on random examples before and after ten steps with the optimizer that the import chose."""
+    card = as_run(path).card
+    assert card.optimizer is not None
+    (x, y), optimizer = random_examples(card, card.batch, 0), Adam(lr=card.optimizer.learning_rate)
+    with Model(path, card) as model:
+        losses = [model.train_epoch(x, y, optimizer=optimizer, order=np.arange(card.batch)) for _ in range(11)]
+    return losses[0], losses[-1]
+
+
 def compare_builds(models: Path, runs: Path) -> bool:
     keras, good = keras_seconds(models, runs), True
     print(f"\n{'file':<32}{'build s':>9}{'of Keras':>10}{'loss before':>13}{'after':>9}")
     print(f"{KERAS:<32}{keras:9.1f}{1:10.2f}")
     for path in sorted(models.glob("*.tflite")):
         seconds = build(path, runs, "each")
-        cost = step_cost(runs / "each.tflite")
-        print(f"{path.name:<32}{seconds:9.1f}{seconds / keras:10.2f}{cost['first_loss']:13.3g}{cost['last_loss']:9.3g}")
-        good &= seconds <= BUILD_LIMIT * keras and cost["last_loss"] < cost["first_loss"]
+        before, after = losses_on_one_batch(runs / "each.tflite")
+        print(f"{path.name:<32}{seconds:9.1f}{seconds / keras:10.2f}{before:13.3g}{after:9.3g}")
+        good &= seconds <= BUILD_LIMIT * keras and after < before
     return good
 
 
