@@ -90,7 +90,7 @@ class ReleaseObserver(Observer):
             chosen = self._candidate(result.config, reports, result.made.record)
         else:
             chosen = self.registry.versions.recent[0] if self._prefers_latest(result.plan, reports) else None
-        if chosen is not None and not await asyncio.to_thread(self.registry.has_random_weights, chosen):
+        if chosen is not None and not await asyncio.to_thread(self.registry.versions.has_random_weights, chosen):
             release = await asyncio.to_thread(self.registry.versions.release_of, chosen)
             self._prepared = as_canary(release, self._config), Score.of(chosen.metrics, reports.metrics.monitor)
 

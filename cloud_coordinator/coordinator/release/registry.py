@@ -10,10 +10,10 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score, large_fall
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
-from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
+from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -23,6 +23,7 @@ from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score, worse_by
 
+_PUBLISHED: Final = "published"
 _SEARCHED: Final = 50
 """The most versions among which a good one is sought."""
 
@@ -83,9 +84,9 @@ class ModelRegistry:
             # Training continues from the model that applications use, so its versions are released as usual.
             log = replace(log, restarted=min(self.releases.restarted, self.released_version))
         is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
-        if is_first and not self.has_random_weights(record) and not self._collapse_against(record, (), None):
+        if is_first and not self.versions.has_random_weights(record) and not self._collapse_against(record, (), None):
             log = log.add(
-                self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
+                self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason=_PUBLISHED
             )
         self.add_version(record, log)
 
@@ -124,19 +125,16 @@ class ModelRegistry:
                 return record
         return None
 
-    def has_random_weights(self, record: VersionRecord) -> bool:
-        """Return whether a version is untrained. The answer is False once its file is no longer kept."""
-        if record.origin is Origin.ROUND or record.file is None:
-            return False
-        return is_untrained(self.context.blobs.get(record.file), self.versions.card(record))
-
     def collapse_of(self, record: VersionRecord, monitor: Metric | None) -> str:
         """Return how a recent version has collapsed, or an empty string."""
         if self.released_version:
             others = self.releases.reference_versions(self.metrics_of)
         else:
             others = {each.version for each in self.versions.recent if each.version >= self.releases.restarted}
-        return self._collapse_against(record, others - {record.version}, monitor)
+        others.discard(record.version)
+        # The score of a model that was trained elsewhere counts twice; see `Quality.is_pretrained`.
+        pretrained = {each.release.version for each in self.releases.records if each.reason == _PUBLISHED}
+        return self._collapse_against(record, [*others, *(others & pretrained)], monitor)
 
     def _collapse_against(self, record: VersionRecord, others: Iterable[int], monitor: Metric | None) -> str:
         chance = chance_of(self.versions.card(record))

@@ -77,6 +77,8 @@ class Quality:
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
         confirmed: Whether enough masked sums report it that no single device can have made it up.
+        is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
+            the first round may ruin the model before a second version can reach that score.
     """
 
     version: int
@@ -89,6 +91,7 @@ class Quality:
     chance: float
     guessing: float
     confirmed: bool = True
+    is_pretrained: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,7 +193,8 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
         # A low version must become neither the baseline nor the version to restore.
         return DivergenceVerdict(replace(standing, low=standing.low + 1))
     score = VersionScore(version=quality.version, accuracy=accuracy, error=quality.error or 0.0)
-    recent = (*standing.recent, score)[-SPAN:]
+    scores = (score, score) if quality.is_pretrained else (score,)
+    recent = (*standing.recent, *scores)[-SPAN:]
     held = min(each.accuracy for each in recent)
     # While there are few versions, their level is only what they have in common so far.
     level = max(held, standing.level) if len(standing.recent) >= SPAN else held

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
-from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     DivergenceVerdict,
     MeasuredOn,
@@ -273,6 +273,7 @@ class DivergenceGuard:
             return self._validated(made.record)
         meta, card = made.meta, self._versions.card(base)
         guessing = _guessing(card)
+        is_pretrained = base.origin is Origin.PUBLISHED and not self._versions.has_random_weights(base)
         if meta.holdout_score is not None and card.metric is Metric.ACCURACY:
             return Quality(
                 version=base.version,
@@ -283,6 +284,7 @@ class DivergenceGuard:
                 chance=chance_of(card),
                 guessing=guessing,
                 confirmed=Report.HOLDOUT not in meta.unconfirmed,
+                is_pretrained=is_pretrained,
             )
         if meta.training_loss is None:
             return None
@@ -295,6 +297,7 @@ class DivergenceGuard:
             chance=0.0,
             guessing=guessing,
             confirmed=Report.TRAINING not in meta.unconfirmed,
+            is_pretrained=is_pretrained,
         )
 
     def _validated(self, record: VersionRecord) -> Quality | None:

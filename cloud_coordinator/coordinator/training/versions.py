@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Sto
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, SumReader, take_step
+from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
@@ -155,6 +156,12 @@ class Versions:
             except RemoteProtocolError as error:
                 raise StorageError(f"the stored model card is corrupt: {error}") from error
         return last[1]
+
+    def has_random_weights(self, record: VersionRecord) -> bool:
+        """Return whether a version is untrained. The answer is False once its file is no longer kept."""
+        if record.origin is Origin.ROUND or record.file is None:
+            return False
+        return is_untrained(self._blobs.get(record.file), self.card(record))
 
     def add(self, record: VersionRecord) -> None:
         """Make a stored version the latest one."""

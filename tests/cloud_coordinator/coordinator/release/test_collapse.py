@@ -10,8 +10,10 @@ import pytest
 from fleetfed_testing.small_models import with_output, write_model
 
 from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score
+from fleetfed.models import zoo
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.metric import NOISE, Metric
 from tests.cloud_coordinator.coordinator.release.test_log import devices
@@ -111,12 +113,29 @@ async def test_one_score_of_a_pretrained_model_blocks_a_version_that_guesses(ung
     assert named(unguarded.world) == [1]
 
 
-@pytest.mark.parametrize("honest_before", [0, 1, 6])
+@pytest.mark.parametrize("honest_before", [1, 6])
 async def test_one_false_high_score_neither_pauses_rounds_nor_blocks_a_release(
     fleet: Fleet, honest_before: int
 ) -> None:
     await score(fleet, *[0.4] * honest_before, 1.0, 0.4, 0.4)
     assert (fleet.world.state(), named(fleet.world)) == (State.COLLECTING, [honest_before + 3])
+
+
+async def test_a_false_high_score_of_random_weights_pauses_nothing(fleet: Fleet, tmp_path: Path) -> None:
+    path = write_model(tmp_path / "random")
+    card, file = ModelCard.decode(path.with_suffix(".card").read_bytes()), bytearray(path.read_bytes())
+    write_weights(file, card.table, zoo.initial_weights(card, 1))
+    path.write_bytes(file)
+    assert (await fleet.world.publish(path)).error == ""
+    await score(fleet, 1.0, *[0.4] * 5)
+    assert fleet.world.state() is State.COLLECTING
+
+
+@pytest.mark.parametrize("later", [[0.4], [0.7] * 4])
+async def test_a_trained_first_model_that_round_1_ruins_stays_released(fleet: Fleet, later: list[float]) -> None:
+    await score(fleet, 0.96, *later)
+    assert (fleet.world.state(), named(fleet.world)) == (State.PAUSED, [1])
+    assert fleet.world.coordinator.versions.recent[0].source == 1
 
 
 async def test_a_lasting_fall_after_one_good_score_pauses_rounds_and_restores_that_version(fleet: Fleet) -> None:

@@ -13,7 +13,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
 
-from fleetfed.cloud_coordinator.coordinator.release.untrained import is_untrained
+from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.models import zoo
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
