@@ -50,7 +50,7 @@ _publish_option = operator_option("the policy is published as soon as it has eno
     name="set",
     epilog=output.example(
         "fleetfed keys policy set minimum_cohort=20 privacy.max_epsilon=8",
-        "fleetfed keys policy set modes=plain,secure --config operator.toml",
+        "fleetfed keys policy set modes=plain,secure",
         "fleetfed keys policy set policy.toml --key targets-1.key",
     ),
 )
@@ -78,7 +78,7 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
     return _sign(keyring, owners, wanted, keys, operator, as_json)
 
 
-@policy.command(epilog=output.example("fleetfed keys policy allow-model cnn.tflite --config operator.toml"))
+@policy.command(epilog=output.example("fleetfed keys policy allow-model cnn.tflite"))
 @click.argument("models", nargs=-1, required=True, metavar="FILE...", type=click.Path(path_type=Path, dir_okay=False))
 @key_option
 @_publish_option

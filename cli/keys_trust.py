@@ -95,7 +95,7 @@ def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures
             "Signatures are missing. Next: fleetfed keys sign --key FILE (or --export FILE to sign on another machine)"
         )
     elif not more.get("published"):
-        print("Fully signed, but not published yet. Next: fleetfed keys publish --config operator.toml")
+        print("Fully signed, but not published yet. Next: fleetfed keys publish")
     return code
 
 
@@ -258,9 +258,7 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
     output.print_json({"file": file}) if as_json else print(f"Encrypted {file}. A lost passphrase cannot be recovered.")
 
 
-@click.command(
-    epilog=output.example("fleetfed keys publish --config operator.toml", "fleetfed keys publish --file b.bin")
-)
+@click.command(epilog=output.example("fleetfed keys publish", "fleetfed keys publish --file b.bin"))
 @operator_option("the metadata is sent to the coordinator")
 @click.option(
     "--file",
@@ -307,7 +305,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
     return exits.FAILED if missing else 0
 
 
-@click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --config operator.toml --json"))
+@click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --json"))
 @operator_option("the coordinator is queried too")
 @key_directory_option
 @output.json_option

@@ -138,7 +138,7 @@ def why_no_plan(error: RemoteProtocolError) -> str:
     """Return why no plan can be made, and what an operator can do."""
     match error.reason:
         case RejectReason.BELOW_POLICY:
-            arguments = f" {error.setting} --config operator.toml" if isinstance(error, BelowPolicyError) else ""
+            arguments = f" {error.setting}" if isinstance(error, BelowPolicyError) else ""
             return (
                 f"the settings violate the fleet's pinned policy, so every device would decline the plan: "
                 f"{error.detail}. Change the settings, or have the owners run `fleetfed keys policy set{arguments}`"

@@ -500,7 +500,7 @@ class Keyring:
         except RemoteProtocolError as error:
             raise StorageError(
                 f"{self.directory / 'revocations.bin'}: {error}. Rename the file, then run "
-                "`fleetfed revoke --config operator.toml` to sign the list again"
+                "`fleetfed revoke` to sign the list again"
             ) from error
 
     def _revocation_lists(

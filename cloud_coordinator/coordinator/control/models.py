@@ -220,7 +220,7 @@ async def in_thread(make: Callable[[], T]) -> T:
         raise CommandError(
             error.reason.value,
             f"devices would reject this model: {error.detail}. The fleet's owners can allow it with "
-            "`fleetfed keys policy allow-model FILE --config operator.toml`.",
+            "`fleetfed keys policy allow-model FILE`.",
         ) from error
     except StorageError as error:
         # Nothing was acknowledged yet, so the coordinator can continue. If it exited, every repeated request would make

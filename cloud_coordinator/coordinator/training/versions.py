@@ -191,7 +191,7 @@ class Versions:
             raise ConfigError(
                 f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
                 "exported model counts as a different architecture. The owners can allow the .tflite file with "
-                "`fleetfed keys policy allow-model FILE --config operator.toml`"
+                "`fleetfed keys policy allow-model FILE`"
             )
 
     def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:

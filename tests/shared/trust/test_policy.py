@@ -315,7 +315,7 @@ def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> 
         check_own_policy(plan, Policy())
     with pytest.raises(RemoteProtocolError) as caught:
         check_plan(plan, Policy())
-    (setting,) = re.findall(r"`fleetfed keys policy set (\S+) --config", why_no_plan(caught.value))
+    (setting,) = re.findall(r"`fleetfed keys policy set (\S+)`", why_no_plan(caught.value))
     check_plan(plan, with_settings(Policy(), [setting]))
 
 
