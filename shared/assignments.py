@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from fleetfed.shared.errors import ConfigError
@@ -32,6 +33,21 @@ def parse_value(text: str) -> Any:
 def parse_labels(texts: Iterable[str]) -> dict[str, str]:
     """Return the labels that ``NAME=VALUE`` texts name. The errors are those of `split_assignment`."""
     return dict(split_assignment(text, expected="a label as NAME=VALUE") for text in texts)
+
+
+def overrides_of(table: Mapping[str, Any], base: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """Return the text of each value that differs from ``base``, by its key, as `add_assignment` takes them."""
+    found: dict[str, str] = {}
+    for name, value in table.items():
+        if value is None or value == base.get(name):
+            continue
+        if isinstance(value, dict) and value:
+            # Labels are replaced together, so the unchanged ones are needed too.
+            inner = {} if name == "labels" else base.get(name) or {}
+            found |= overrides_of(value, inner, f"{prefix}{name}.")
+        else:
+            found[prefix + name] = value if isinstance(value, str) else json.dumps(value)
+    return found
 
 
 def add_assignment(table: dict[str, Any], text: str) -> None:

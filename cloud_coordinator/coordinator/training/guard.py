@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
@@ -35,6 +36,8 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
 from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.assignments import overrides_of
+from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.schema import Length
@@ -153,6 +156,7 @@ class DivergenceGuard:
 
     def __init__(self, config: CoordinatorConfig, *, store: CoordinatorStore, versions: Versions) -> None:
         self._optimizer = {f"optimizer.{name}": value for name, value in _flat(config.optimizer).items()}
+        self._defaults = to_table(config.rounds)
         self._store = store
         self._versions = versions
 
@@ -215,7 +219,7 @@ class DivergenceGuard:
             return Judgment(state=replace(accepted, good=state.latest if before else used, latest=used))
         guilty, blamed = (base.round, state.latest) if before else (number, used)
         restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
-        return self._divergence_judgment(state, verdict.divergence, restored, values=blamed, round=guilty)
+        return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)
 
     def _judge_ruin(self, state: GuardState, ruin: str, divergence: str, *, config: RoundConfig) -> Judgment | None:
         """Discard a ruined version without a pause; return None if an operator must act instead."""
@@ -251,7 +255,7 @@ class DivergenceGuard:
         known = any(each.version == self._versions.recent[0].version for each in state.last_standing.recent)
         restored = None if known else self._restore_first(self._restorable(state.last_standing), now)
         what = f"training diverged on {diverged} of the {answers} devices that answered"
-        return self._divergence_judgment(state, what, restored, values=self._harmful(config), round=0)
+        return self._divergence_judgment(state, what, restored, config, values=self._harmful(config), round=0)
 
     # --- Measurements -------------------------------------------------------------------------------------------------
 
@@ -360,6 +364,7 @@ class DivergenceGuard:
         state: GuardState,
         what: str,
         restored: VersionRecord | None,
+        config: RoundConfig,
         *,
         values: dict[str, str],
         round: int,
@@ -369,7 +374,11 @@ class DivergenceGuard:
             now = f"Version {restored.source} is published again, as version {restored.version}"
         again = f" for the {_ordinal(state.stops + 1)} time in a row" if state.stops else ""
         names = changed(state.good, values)
-        advice = _blame_settings(names, state.good, values) if names else _blame_devices(self._longest(round))
+        overrides = overrides_of(to_table(config), self._defaults)
+        if names:
+            advice = _blame_settings(names, state.good, values, overrides)
+        else:
+            advice = _blame_devices(self._longest(round), overrides)
         if state.good and "privacy.mechanism" in values.keys() - state.good.keys():
             advice = (
                 "Suspected cause: the DP noise, which the last good round did not have. Use `fleetfed privacy plan` "
@@ -428,7 +437,13 @@ def _guessing(card: ModelCard) -> float:
     return -math.log(chance) if chance else 0.0
 
 
-def _blame_settings(names: Sequence[str], before: Settings, now: Settings) -> str:
+def _start_command(overrides: Settings, changes: Settings) -> str:
+    """Return the command that repeats a run with changes. Without its overrides, it would lose its limit or its DP."""
+    options = (f"--set {shlex.quote(f'{name}={value}')}" for name, value in {**overrides, **changes}.items())
+    return f"fleetfed round start {' '.join(options)}"
+
+
+def _blame_settings(names: Sequence[str], before: Settings, now: Settings, overrides: Settings) -> str:
     found = ", ".join(f"{name} = {now[name]} (before: {before[name]})" for name in names[:_NAMED])
     local = [name for name in names if name.startswith("optimizer.")]
     if local:
@@ -436,14 +451,14 @@ def _blame_settings(names: Sequence[str], before: Settings, now: Settings) -> st
             f"Suspected cause: {found}. Correct coordinator.toml, restart the coordinator, then run "
             "`fleetfed round resume`"
         )
-    back = " ".join(f"--set {name}={before[name]}" for name in names)
-    return (
-        f"Suspected cause: {found}. Continue with `fleetfed round start {back}`, or retry the same settings with "
-        "`fleetfed round resume`"
-    )
+    # The earlier mode or mechanism would reject the settings that only the new one has.
+    switched = tuple(name.partition(".")[0] for name in names if name in ("aggregation.mode", "privacy.mechanism"))
+    kept = {name: value for name, value in overrides.items() if name in before or not name.startswith(switched)}
+    back = _start_command(kept, {name: before[name] for name in names})
+    return f"Suspected cause: {found}. Continue with `{back}`, or retry the same settings with `fleetfed round resume`"
 
 
-def _blame_devices(longest: Mapping[str, float]) -> str:
+def _blame_devices(longest: Mapping[str, float], overrides: Settings) -> str:
     if longest:
         found = ", ".join(
             f"{name} (the norm of its update was {times:.0f} times the usual)" for name, times in longest.items()
@@ -453,10 +468,10 @@ def _blame_devices(longest: Mapping[str, float]) -> str:
             f"Suspected cause: {found}. To continue without it, run `fleetfed fleet quarantine {first}`, then "
             "`fleetfed round resume`"
         )
+    unchecked = _start_command(overrides, {"stop_at_divergence": "false"})
     return (
         "No setting was changed and no single device stands out. Check the learning rate and any new data. "
-        "Run `fleetfed round resume` to continue, or `fleetfed round start --set stop_at_divergence=false` to "
-        "disable this check"
+        f"Run `fleetfed round resume` to continue, or `{unchecked}` to disable this check"
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,10 @@ from fleetfed_testing.small_models import with_output, write_model
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training import guard
+from fleetfed.shared import config
+from fleetfed.shared.assignments import add_assignment, overrides_of
 from fleetfed.shared.control.states import State
+from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.wire.messages import Command, DeclineReason, Outcome
 from fleetfed.shared.wire.topics import Verb
@@ -71,7 +75,7 @@ async def test_a_version_that_diverged_on_the_validation_set_is_never_published(
     told = await waiting_for(world)
     assert "fell to 0.100 from a stable level of 0.900" in told
     assert "training.learning_rate = 1000.0 (before: 0.05)" in told
-    assert "`fleetfed round start --set training.learning_rate=0.05`" in told
+    assert "`fleetfed round start --set rounds=3 --set training.learning_rate=0.05`" in told
     assert world.coordinator.history[-1].reason in told
 
     await world.restart()
@@ -211,8 +215,31 @@ async def test_regression_model_divergence_is_detected_by_loss(
     assert "the loss on the validation set is 5.1, but it had never exceeded 0.5" in await waiting_for(world)
 
 
+@pytest.mark.parametrize(
+    ("given", "mistake"),
+    [
+        ({"rounds": 8, "metrics": ["recall", "auc"]}, {"aggregation": {"mode": "plain"}}),
+        ({"selection": {"labels": {"ward": "3", "room": "a b"}}}, {"time_budget_factor": 9}),
+        ({"privacy": {"mechanism": "gateways", "noise_multiplier": 1.0}}, {"time_budget_factor": 9}),
+    ],
+)
+def test_suggested_command_keeps_the_other_options_of_the_run(given: dict[str, Any], mistake: dict[str, Any]) -> None:
+    defaults = to_table(config.build(RoundConfig, {"selection": {"labels": {"ward": "3"}}}, where="test"))
+
+    def started(options: dict[str, Any]) -> RoundConfig:
+        return config.build(RoundConfig, config.merge(RoundConfig, defaults, options), where="test")
+
+    good, bad = started(given), started(given | mistake)
+    before, now = guard._flat(good), guard._flat(bad)
+    told = guard._blame_settings(guard.changed(before, now), before, now, overrides_of(to_table(bad), defaults))
+    suggested: dict[str, Any] = {}
+    for text in shlex.split(told.split("`")[1])[4::2]:
+        add_assignment(suggested, text)
+    assert started(suggested) == good
+
+
 def test_suggested_command_reverts_every_changed_setting() -> None:
     before, now = dict.fromkeys("abcd", "1"), dict.fromkeys("abcd", "2")
-    told = guard._blame_settings("abcd", before, now)
+    told = guard._blame_settings("abcd", before, now, {})
     assert told.count("(before: 1)") == 3
     assert "`fleetfed round start --set a=1 --set b=1 --set c=1 --set d=1`" in told
