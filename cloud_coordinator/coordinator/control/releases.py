@@ -93,7 +93,8 @@ class ReleaseCommands:
             "applications do not use the model that is being trained. It is released automatically only if a usable "
             "score shows that it is as good as the active release"
         )
-        if version := self._promotable():
+        rolled_back = {each.release.version for each in log.records if each.stage is ReleaseStage.WITHDRAWN}
+        if (version := self._promotable()) and version not in rolled_back:
             warning += f". To release it now, run `{self.registry.promote_command(version)}`"
         found = [warning]
         for release in log.named:

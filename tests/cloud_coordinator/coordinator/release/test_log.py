@@ -257,6 +257,17 @@ async def test_a_published_model_without_a_comparable_score_waits_for_an_operato
     await world.close()
 
 
+async def test_status_does_not_suggest_a_release_that_an_operator_rolled_back(tmp_path: Path) -> None:
+    world, _ = await started(tmp_path, every=1)
+    await publish_other(world)
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2)).error == ""
+    assert (await world.ask(Command.RELEASE_ROLLBACK)).error == ""
+    warnings = str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    assert "applications do not use" in warnings
+    assert "release promote" not in warnings
+    await world.close()
+
+
 async def test_promoted_model_resets_the_release_score_baseline(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
