@@ -53,10 +53,11 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     if problems := find_problems(original):
         raise CannotBuildError(options.name, problems)
     inputs = _inputs(original, options)
+    notes_on_examples: list[str] = []
     if options.examples is None:
         x = random_examples(inputs, options.batch)
     else:
-        x = read_examples(options.examples, inputs)
+        x, notes_on_examples = read_examples(options.examples, inputs)
     original, runs = _run(data, original, by_input(x[:_COMPARED], inputs))
 
     network = _with_head(original, options)
@@ -91,6 +92,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
         *notes_on_interface(network, ends, card, options),
+        *notes_on_examples,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
     ]
     return replace(built, notes=tuple(notes))

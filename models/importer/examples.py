@@ -15,8 +15,8 @@ from fleetfed.shared.model.table import INT32
 _MOST_EXAMPLES: Final = 256
 
 
-def read_examples(source: Any, inputs: Sequence[Input]) -> Array:
-    """Read examples as a device does, and return at most 256 of them as `Model` takes them.
+def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Array, list[str]]:
+    """Read examples as a device does. Return at most 256 of them as `Model` takes them, and notes on odd values.
 
     Args:
         source: a path or arrays, in any format that devices read. Targets are not needed.
@@ -27,6 +27,7 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> Array:
     """
     from fleetfed.shared.data import dataset
     from fleetfed.shared.data.config import DataConfig
+    from fleetfed.shared.data.targets import UNUSED_LABELS
 
     unused = Output(shape=(), task=Task.NONE)
     card = ModelCard(
@@ -44,7 +45,8 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> Array:
         data = dataset.load(DataConfig(path=Path(source)), card)
     else:
         data = dataset.load(DataConfig(), card, arrays=source)
-    return data.batch(np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES])[0]
+    x = data.batch(np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES])[0]
+    return x, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS]
 
 
 def random_examples(inputs: Sequence[Input], count: int) -> Array:

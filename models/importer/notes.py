@@ -40,7 +40,7 @@ def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, o
     for each, number in zip(card.inputs, network.inputs.values(), strict=True):
         is_image = len(each.shape) == 3 and each.shape[-1] in (1, 3)
         if network.tensors[number].grid is not None:
-            note = f"Input {each.name} takes real values from {each.range[0]:.4g} to {each.range[1]:.4g}, not integers."
+            note = f"Input {each.name} takes unquantized values from {each.range[0]:.4g} to {each.range[1]:.4g}."
             if is_image and -4 < each.range[0] < -0.25:
                 note += " Devices scale pixels to 0 to 1, so center them in data.processing."
             yield note

@@ -23,6 +23,7 @@ from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536
 """Classes that labels may have while there is no model."""
+UNUSED_LABELS: Final = "the labels are not used, because the model learns from its input alone"
 
 
 class Targets:
@@ -158,7 +159,7 @@ class Targets:
             )
             remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
             raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
-        self.notes.append("the labels are not used, because the model learns from its input alone")
+        self.notes.append(UNUSED_LABELS)
         return False
 
     def dtype_of(self, y: Array) -> np.dtype[Any]:

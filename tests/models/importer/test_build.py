@@ -36,6 +36,12 @@ def test_examples_restore_a_normalization_that_changes_no_answer() -> None:
     assert Model(restored.data, restored.card).infer(x) == pytest.approx(expected, abs=1e-4)
 
 
+def test_examples_in_a_smaller_unit_get_a_note() -> None:
+    x, y = digits(0, 64)
+    assert "check that the data uses the same unit" in " ".join(imported(ORIGINAL, examples=x / 255).notes)
+    assert "In the examples" not in " ".join(imported(ORIGINAL, examples=(x, y)).notes)
+
+
 def test_examples_of_another_shape_are_rejected_as_on_a_device() -> None:
     with pytest.raises(ConfigError, match=r"examples have shape \(5,\), but the model expects \(8, 8, 1\)"):
         imported(ORIGINAL, examples=np.zeros((9, 5), np.float32))
