@@ -17,6 +17,7 @@ from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.compiled import OptimizerSettings
+from fleetfed.shared.model.series import MOST_ROWS, Series
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
@@ -85,6 +86,8 @@ class Scaling(StrEnum):
     """It takes large values as they are measured, such as pixels from 0 to 255, and scales them down itself."""
     OTHER = "other"
     """It normalizes them in another way."""
+    DEVICE = "device"
+    """Nothing: each device standardizes them first, with statistics of its own machines that never leave it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,6 +153,7 @@ class Output:
         ignore_class: a label that counts neither in the loss nor in a metric, or None.
         padding: the steps that count neither in the loss nor in a metric, or None.
         autoencodes: whether the input is the target if the data has none.
+        forecasts: whether the target is a later row of the only input, or several such rows.
         next_token: whether each step's target is the following token of the input; see `fleetfed.shared.data.tokens`.
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
@@ -166,6 +170,7 @@ class Output:
     ignore_class: Annotated[int, Range(-(2**31), 2**31 - 1)] | None = field(default=None, metadata=codec.SPARSE)
     padding: Padding | None = field(default=None, metadata=codec.SPARSE)
     autoencodes: bool = field(default=False, metadata=codec.SPARSE)
+    forecasts: bool = field(default=False, metadata=codec.SPARSE)
     next_token: bool = field(default=False, metadata=codec.SPARSE)
     custom_target: _Shape = field(default=(), metadata=codec.SPARSE)
     steps: _Shape = field(default=(), metadata=codec.SPARSE)
@@ -287,6 +292,7 @@ class ModelCard:
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
         outputs: what the model returns and learns.
+        series: the timed readings that make up its input, or None.
         features: the outputs of its frozen base, if devices cache them.
         metrics: those that the model was compiled with, except its own. Rounds report them by default.
         batch: number of examples in one training step, fixed in the file.
@@ -309,6 +315,7 @@ class ModelCard:
     file_bytes: Annotated[int, Range(1, limits.MAX_BLOB)]
     inputs: Annotated[tuple[Input, ...], Length(0, 16)]
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
+    series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     features: Features | None = field(default=None, metadata=codec.SPARSE)
     metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)
     batch: Annotated[int, Range(1, 65_536)]
@@ -362,6 +369,17 @@ class ModelCard:
     def autoencoder(self) -> bool:
         """Whether the main output learns the input from data without targets."""
         return self.output.autoencodes or self.task is Task.RECONSTRUCTION
+
+    @property
+    def is_detector(self) -> bool:
+        """Whether the only output reconstructs the only input. With a custom loss, it may hold something else."""
+        sizes = [math.prod(each.shape) for each in self.inputs]
+        return self.autoencoder and len(self.outputs) == 1 and sizes == [math.prod(self.output.shape)]
+
+    @property
+    def scales_on_device(self) -> bool:
+        """Whether the file takes values that each device has standardized; see `Scaling.DEVICE`."""
+        return any(each.scaling is Scaling.DEVICE for each in self.inputs)
 
     @property
     def table(self) -> WeightTable:
@@ -421,6 +439,10 @@ class ModelCard:
             raise _malformed("two outputs have the same name")
         for output in self.outputs:
             output.validate(self.inputs)
+        if self.scales_on_device and not (self.is_detector and self.inputs[0].dtype == FLOAT32):
+            raise _malformed("only an autoencoder of measured values can be standardized on each device")
+        if problem := self.find_series_problem():
+            raise _malformed(problem)
         if self.kinds and len(self.kinds) != len(self.tensors):
             raise _malformed(f"`kinds` has length {len(self.kinds)}, expected {len(self.tensors)} (one per tensor)")
         if self.features and not (
@@ -434,6 +456,22 @@ class ModelCard:
         self.table.validate(self.file_bytes)
         if self.layout != self.table.layout_hash():
             raise _malformed("the layout hash does not match the tensors")
+
+    def find_series_problem(self) -> str:
+        """Return why the model cannot take its `series`, or an empty string."""
+        if self.series is None:
+            return ""
+        if len(self.inputs) != 1 or len(self.outputs) != 1 or self.inputs[0].dtype != FLOAT32:
+            return "a model of channels needs one input of measured values, and one output"
+        row = (len(self.series.channels),)
+        if self.input_shape[1:] != row or self.input_shape[0] > MOST_ROWS:
+            return f"the input must have shape (window, {row[0]}) and at most {MOST_ROWS} rows, not {self.input_shape}"
+        is_classifier = self.task is Task.CLASSIFICATION and self.output.target_shape == ()
+        if self.series.horizon and (self.task, self.output.shape) != (Task.REGRESSION, row):
+            return f"a forecaster must be a regression of shape {row}, not a {self.task} of shape {self.output.shape}"
+        if not (self.series.horizon or self.is_detector or is_classifier):
+            return "a model of channels must be an autoencoder or a classifier, or have a `horizon`"
+        return self.series.find_problem()
 
     def check_file(self, data: bytes | bytearray | memoryview) -> None:
         """Reject a model file that differs from this card's in more than its weights.

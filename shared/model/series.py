@@ -1,0 +1,70 @@
+"""The part of a model card that says which timed readings make up a window.
+
+It never names a topic. Otherwise, the coordinator could make a device learn from any topic of its owner.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+from fleetfed.shared.schema import Length, Range
+
+MOST_CHANNELS: Final = 64
+MOST_ROWS: Final = 4096
+"""The limit on a window, on a horizon and on a gap, in periods."""
+Period = Annotated[float, Range(0.01, 86_400.0)]
+ValidRange = Annotated[tuple[Annotated[float, Range(-1e15, 1e15)], ...], Length(2, 2)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Channel:
+    """One measured quantity.
+
+    Attributes:
+        name: the name by which the owner's settings refer to it.
+        unit: its unit, such as ``degC``.
+        range: the smallest and the largest valid value. A reading outside this range counts as missing.
+        max_gap: the number of seconds for which a reading stays valid.
+    """
+
+    name: Annotated[str, Length(1, 100)]
+    unit: Annotated[str, Length(0, 100)] = ""
+    range: ValidRange
+    max_gap: Annotated[float, Range(0.01, 1e9)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Series:
+    """The time series that a model takes. The input's shape, (window, channels), gives the length of a window.
+
+    Attributes:
+        period: the seconds from one row to the next. Rows are at its multiples in Unix time.
+        horizon: the rows from a window's last row to a forecaster's target; 0 for other models.
+        channels: the columns of a row, in order.
+    """
+
+    period: Period
+    horizon: Annotated[int, Range(0, MOST_ROWS)] = 0
+    channels: Annotated[tuple[Channel, ...], Length(1, MOST_CHANNELS)]
+
+    @property
+    def names(self) -> list[str]:
+        """The channels' names, in order."""
+        return [channel.name for channel in self.channels]
+
+    def find_problem(self) -> str:
+        """Return how the fields contradict each other, or an empty string."""
+        if len(set(self.names)) != len(self.channels):
+            return "two channels have the same name"
+        for channel in self.channels:
+            low, high = channel.range
+            if not re.fullmatch(r"[\w-]+( [\w-]+)*", channel.name) or not channel.unit.isprintable():
+                return f"channel {channel.name!r} needs a name of letters, digits, _ and -, and a printable unit"
+            if not low < high:
+                return f"the range of channel {channel.name} must rise, but is {low:g} to {high:g}"
+            if not self.period <= channel.max_gap <= MOST_ROWS * self.period:
+                limits = f"{self.period:g} to {MOST_ROWS * self.period:g} seconds"
+                return f"max_gap of channel {channel.name} must be {limits}, but is {channel.max_gap:g}"
+        return ""
