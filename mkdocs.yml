@@ -95,6 +95,7 @@ nav:
           - how-to/convert.md
           - how-to/data.md
           - how-to/statistics.md
+          - how-to/forecasts.md
           - how-to/python.md
           - how-to/compare.md
           - how-to/metrics.md

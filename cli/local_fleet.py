@@ -162,7 +162,9 @@ def run(fleet: Callable[[Screen], Coroutine[Any, Any, None]], directory: Path, *
 
 def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
     """Return the lines that summarize a run."""
-    score = "-" if report.final_score is None else Score(report.metric, report.final_score)
+    score: Score | str = "-"
+    if report.final_score is not None:
+        score = Score(report.metric, report.final_score, baseline=report.baseline_error)
     float32 = 4 * report.parameters
     released = directory / min(report.device_model_sha256) / "state" / "release"
     width = max(len(step) for step, _ in next_steps)

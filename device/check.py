@@ -16,6 +16,7 @@ from fleetfed.device.reporting.status import privacy, privacy_line
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.training.analytics import measure_baseline
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors
@@ -124,7 +125,7 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
         raise ConfigError(f"the trial training step failed: {error}") from error
     yield f"training   {trained.steps} step on {trained.seen} examples, loss {trained.training_loss:.4f}"
     if trained.holdout_examples:
-        score = f"{card.metric} {Score(card.metric, trained.holdout_score)}"
+        score = f"{card.metric} {Score(card.metric, trained.holdout_score, baseline=measure_baseline(trainer, card))}"
         yield f"holdout    {score} on {trained.holdout_examples} examples, loss {trained.holdout_loss:.4f}"
     yield _describe_update(trained, card)
 

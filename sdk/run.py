@@ -36,7 +36,17 @@ from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
-from fleetfed.shared.wire.metric import COUNTED, MONITOR, NOISE, UNCONFIRMED, Metric, Score
+from fleetfed.shared.wire.metric import (
+    BASELINE,
+    COUNTED,
+    HOLDOUT_BASELINE,
+    MONITOR,
+    NOISE,
+    UNCONFIRMED,
+    Metric,
+    Score,
+    baseline_warnings,
+)
 
 if TYPE_CHECKING:
     from fleetfed.sdk.comparison.experiment import Experiment
@@ -66,7 +76,14 @@ COLUMNS: Final = (
     "fleet_seconds",
 )
 """The columns of the history. They are described in docs/how-to/python.md."""
-_OPTIONAL: Final = (*(name for each in COUNTED for name in (each.value, each.of_holdout)), NOISE, UNCONFIRMED, MONITOR)
+_OPTIONAL: Final = (
+    *(name for each in COUNTED for name in (each.value, each.of_holdout)),
+    BASELINE,
+    HOLDOUT_BASELINE,
+    NOISE,
+    UNCONFIRMED,
+    MONITOR,
+)
 
 
 def make_row(known: Mapping[str, Any]) -> dict[str, Any]:
@@ -133,9 +150,13 @@ class Run:
 
     @property
     def warnings(self) -> list[str]:
-        """What limited the updates in the last call of `simulate` or `Fleet.fit`, with the settings that lift it."""
+        """What limited the updates in the last call of `simulate` or `Fleet.fit`, with the settings that lift it.
+
+        There is also a warning if a regression does not beat its trivial baseline in the end.
+        """
         rows = self.history[self.experiment.earlier if self.experiment else 0 :]
-        return past_warnings([row["limits"] or () for row in rows if row["version"]])
+        limits = past_warnings([row["limits"] or () for row in rows if row["version"]])
+        return limits + baseline_warnings({row["version"] or 0: row for row in self.history})
 
     @property
     def best(self) -> Run:

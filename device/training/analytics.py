@@ -1,4 +1,4 @@
-"""Make the measurements that a plan's `AnalyticsQuery` asks for: comparison, counts and data profile.
+"""Make the measurements that a plan's `AnalyticsQuery` asks for: comparison, counts, baseline and data profile.
 
 A measurement that fails is left out. `contribution.check_contribution` decides whether the device then declines.
 """
@@ -24,6 +24,7 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
@@ -92,6 +93,23 @@ def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tu
         _log.exception("counting the predictions for metrics failed")
         return ()
     return tuple(total.tolist()) if total[0] else ()
+
+
+def measure_baseline(trainer: Trainer, card: ModelCard) -> float | None:
+    """Return the error of a regression's trivial baseline on the held-out examples, or None."""
+    if not (has_baseline(card) and isinstance(trainer, ExampleSource)):
+        return None
+    try:
+        parts = trainer.examples(card)
+        if parts is None or not len(parts[1]):
+            return None
+        training, holdout = parts
+        error = baseline_error(card, holdout, training=training)
+    # The user's own trainer may raise anything, or return anything.
+    except Exception:  # noqa: BLE001
+        _log.exception("measuring the baseline failed")
+        return None
+    return error if np.isfinite(error) else None
 
 
 def profile_data(trainer: Trainer, card: ModelCard, analytics: AnalyticsQuery) -> tuple[float, ...]:

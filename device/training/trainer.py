@@ -127,7 +127,7 @@ class Trained:
             metric and loss on them. All are 0 without such examples.
         before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model's scores instead.
-        comparison, profile, counts: The answers to the plan's analytics query, filled in by the device.
+        holdout_baseline, comparison, profile, counts: The answers to the analytics query, filled in by the device.
         weight: The update's weight, filled in by the device. 0 uses ``examples``.
     """
 
@@ -142,6 +142,7 @@ class Trained:
     holdout_loss: float = 0.0
     before_score: float = 0.0
     before_loss: float | None = None
+    holdout_baseline: float | None = None
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
     counts: tuple[float, ...] = ()
@@ -243,7 +244,7 @@ class PredictingTrainer(Protocol):
 
 @runtime_checkable
 class ExampleSource(Protocol):
-    """An optional trainer interface for data profiles and personal layers."""
+    """An optional trainer interface for data profiles, a regression's baseline and personal layers."""
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the training and held-out examples, oldest first, or None if there are none for this model."""

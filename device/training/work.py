@@ -12,7 +12,7 @@ import numpy as np
 
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training import anomaly
-from fleetfed.device.training.analytics import compare_versions, count_holdout, profile_data
+from fleetfed.device.training.analytics import compare_versions, count_holdout, measure_baseline, profile_data
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
@@ -99,6 +99,8 @@ class ModelWork:
         plan = self.plan
         if plan.counts is not None:
             result = replace(result, counts=count_holdout(trainer, task, plan.counts))
+        if plan.analytics is not None and plan.analytics.baseline:
+            result = replace(result, holdout_baseline=measure_baseline(trainer, self.card))
         # A device without held-out examples has compared the versions on examples that they were trained on.
         if comparison is not None and result.holdout_examples:
             result = replace(result, comparison=comparison)

@@ -23,6 +23,7 @@ from fleetfed.sdk.data.sources import Data
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Training
+from fleetfed.shared.wire.metric import Metric, Score
 
 RUN: Final = "FleetFed"
 INITIAL: Final = "initial model"
@@ -62,6 +63,12 @@ def compare(
         else:
             trials.notes.append("Central training is omitted, because a custom trainer belongs to one device.")
         results |= {ALONE: trials.alone(), INITIAL: trials.initial}
+    score = Score.of(results[RUN].metrics)
+    if score is not None and score.baseline is not None:
+        trivial = "last value" if experiment.initial.card.output.forecasts else "mean"
+        results[trivial] = Result(metrics={Metric.ERROR.value: score.baseline})
+        if score.misses_baseline:
+            trials.notes.append(f"The run's model does not beat the {trivial}.")
     title = f"After {len(rows)} round{'s' * (len(rows) > 1)}, on {examples}"
     return Comparison(rows=results, metric=trials.metric, title=title, notes=tuple(trials.notes))
 

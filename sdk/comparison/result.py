@@ -49,7 +49,7 @@ class Comparison:
 
     Attributes:
         rows: The results, under ``FleetFed``, ``float32 FedAvg``, ``central``, ``each device alone`` and
-            ``initial model``.
+            ``initial model``. A forecaster also has ``last value``, and another regression has ``mean``.
         metric: The name of the main metric: the run's ``monitor``, or else the model's own.
         title: The number of rounds, and the examples on which all rows were measured.
         notes: What limits this comparison.
@@ -127,7 +127,7 @@ class Comparison:
     def _cells(self, row: Result) -> dict[str, str]:
         worst = row.worst_class
         return {
-            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, "loss")},
+            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, "error", "loss")},
             "worst class": printable(worst or ""),
             "its recall": "" if worst is None else f"{row.recall[worst]:.3f}",
             "examples trained": f"{row.examples:,}" if row.examples else "",

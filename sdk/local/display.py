@@ -26,11 +26,15 @@ class Screen:
     def round(self, facts: RoundFacts) -> None:
         """Print a finished round, with the traffic since the previous one."""
         before, self._last = self._last, facts
-        if before is None:
-            self._row("round", facts.metric, "participants", "up", "down", "seconds")
+        baseline = [] if facts.baseline is None else [Score(facts.metric, facts.baseline)]
+        if before is None or (before.baseline is None) != (facts.baseline is None):
+            self._row(
+                "round", facts.metric, *(["baseline"] if baseline else []), "participants", "up", "down", "seconds"
+            )
         self._row(
             facts.round,
             facts.outcome if facts.score is None else Score(facts.metric, facts.score),
+            *baseline,
             facts.participants,
             format_size(facts.wire_up - (before.wire_up if before else 0)),
             format_size(facts.wire_down - (before.wire_down if before else 0)),

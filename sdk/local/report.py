@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import Metric, Score
 
 if TYPE_CHECKING:
     from fleetfed.sdk.comparison.result import Comparison
@@ -27,6 +27,7 @@ class RoundFacts:
         metric: metric of the model.
         score: score of the version on the coordinator's validation set, or else of the previous version on the
             devices' held-out examples; None if there is neither.
+        baseline: error of a regression's trivial baseline on the same examples, or None.
         participants: number of devices in the version.
         update_bytes: size of all their updates.
         patch_bytes: size of the patch.
@@ -39,6 +40,7 @@ class RoundFacts:
     outcome: str
     metric: Metric
     score: float | None
+    baseline: float | None = None
     participants: int
     update_bytes: int
     patch_bytes: int
@@ -55,12 +57,14 @@ class RoundFacts:
 
 def facts(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0) -> RoundFacts:
     """Convert one round of the coordinator's history."""
+    score = Score.of(row.metrics, metric)
     return RoundFacts(
         round=row.round,
         version=row.version,
         outcome=row.outcome,
         metric=metric,
-        score=row.metrics.get(metric, row.metrics.get(metric.of_holdout)),
+        score=score.value if score else None,
+        baseline=score.baseline if score else None,
         participants=row.contributors,
         update_bytes=row.update_bytes_total,
         patch_bytes=row.patch_bytes,
@@ -95,6 +99,7 @@ class Report:
         metric: metric of the model, which names the next two in the file: ``final_accuracy``, ``accuracy_by_round``.
         final_score: score of the last version.
         score_by_round: score of each round that made a version.
+        baseline_error: the trivial baseline of ``final_score``. The file has it only for a regression.
         rounds: number of rounds that made a version.
         parameters: number of trainable values of the model.
         model_bytes: size of the .tflite.
@@ -117,6 +122,7 @@ class Report:
     metric: Metric
     final_score: float | None
     score_by_round: list[float]
+    baseline_error: float | None = None
     rounds: int
     devices: int
     gateways: int
@@ -158,6 +164,8 @@ class Report:
         """Return the content of the file as plain values."""
         table = {name.replace("score", self.metric): value for name, value in asdict(self).items()}
         del table["comparison"]
+        if self.baseline_error is None:
+            del table["baseline_error"]
         return table | ({"comparison": self.comparison.to_json()} if self.comparison else {})
 
 
@@ -204,6 +212,7 @@ def build(
     return Report(
         final_score=scores[-1] if scores else None,
         score_by_round=scores,
+        baseline_error=made[-1].baseline if made else None,
         rounds=len(made),
         devices=len(devices),
         gateways=len(gateways),

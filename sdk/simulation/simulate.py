@@ -43,7 +43,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Robust
-from fleetfed.shared.wire.metric import Best, Score
+from fleetfed.shared.wire.metric import BASELINE_WARNING, Best, Score
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
@@ -267,6 +267,8 @@ def simulate(
         if kept is not None:
             # After aborted rounds, the next call tries again: their cause may have been fixed.
             kept.store(run, finished=not run.history[-1]["reason"])
+    if BASELINE_WARNING in run.warnings:
+        warnings.warn(BASELINE_WARNING, stacklevel=2)
     return run
 
 

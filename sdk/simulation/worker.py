@@ -22,6 +22,7 @@ from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
+    ExampleSource,
     Floats,
     PredictingTrainer,
     Trained,
@@ -36,6 +37,7 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_word
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
+from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
@@ -204,6 +206,9 @@ class _SimulatedTrainer:
 
     def prepare(self, card: ModelCard) -> str:
         return self.trainer.prepare(card)
+
+    def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+        return self.trainer.examples(card) if isinstance(self.trainer, ExampleSource) else None
 
     def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
         return self.trainer.predict_holdout(task) if isinstance(self.trainer, PredictingTrainer) else iter(())

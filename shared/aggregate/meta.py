@@ -14,6 +14,7 @@ holdout_loss          sum of their losses, in units of 2**-16
 log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
+baseline (2 words)    if the plan's query asks for them: holdout_examples and holdout_score of the trivial baseline
 analytics             the answers to the plan's query, if it has one (`fleetfed.shared.aggregate.analytics`)
 answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
 counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
@@ -64,6 +65,7 @@ _BLINDED: Final = 1 << 36
 """No real sum has this many held-out examples. A random word has fewer with a probability of 2**-28."""
 _SCALARS: Final = 8
 _WORK_SPAN: Final = 64
+BASELINE_WORDS: Final = 2
 PRIVATE_WORDS: Final = 1
 """The number of meta words under differential privacy."""
 
@@ -79,6 +81,7 @@ class Contribution:
         holdout_examples: examples held out; 0 for none.
         holdout_score: mean of their metrics; 0 where there are none.
         holdout_loss: mean over them; 0 where there are none.
+        holdout_baseline: the trivial baseline's mean error on them; None if it was not measured.
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
         comparison, profile: answers to the plan's analytics query, as `encode_analytics` takes them.
@@ -92,6 +95,7 @@ class Contribution:
     holdout_examples: int = 0
     holdout_score: float = 0.0
     holdout_loss: float = 0.0
+    holdout_baseline: float | None = None
     clipped: tuple[int, ...] = ()
     log2_rms: tuple[float, ...] = ()
     comparison: Comparison | None = None
@@ -122,6 +126,7 @@ class MetaSum:
         holdout_examples: held-out examples in all.
         holdout_score: mean metric over all held-out examples; None if there are none.
         holdout_loss: mean over all held-out examples; None if there are none.
+        holdout_baseline: the trivial baseline's mean error; None unless it was measured on all held-out examples.
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
@@ -137,6 +142,7 @@ class MetaSum:
     holdout_examples: int
     holdout_score: float | None
     holdout_loss: float | None
+    holdout_baseline: float | None = None
     clipped: tuple[float, ...]
     log2_rms: tuple[float, ...]
     work: float = 0.0
@@ -186,6 +192,22 @@ class MetaLayout:
     def _counts(self) -> CountQuery | None:
         return None if self.analytics is None else self.analytics.counts
 
+    @property
+    def _has_baseline(self) -> bool:
+        return self.analytics is not None and self.analytics.baseline
+
+    @property
+    def _baseline(self) -> slice:
+        start = meta_words(len(self.sizes))
+        return slice(start, start + BASELINE_WORDS * self._has_baseline)
+
+    @property
+    def _holdout_groups(self) -> list[slice]:
+        """The groups of words that consist of a number of held-out examples, followed by sums over these."""
+        if self.private:
+            return []
+        return [_HOLDOUT, self._baseline] if self._has_baseline else [_HOLDOUT]
+
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
 
@@ -225,6 +247,7 @@ class MetaLayout:
             round(min(math.log2(max(c.weight * c.examples, 1)), _WORK_SPAN) * _LOG_UNIT),
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
+            *(_encode_baseline(c) if self._has_baseline else ()),
             *(() if self.analytics is None else encode_analytics(self.analytics, c.comparison, c.profile)),
             *c.answer,
             *encode_counts(self._counts, c.counts),
@@ -263,7 +286,8 @@ class MetaLayout:
             _check(f"log2_rms[{i}]", log, 0, n * _LOG_SPAN * _LOG_UNIT)
         comparison = profile = None
         if self.analytics is not None:
-            comparison, profile = decode_analytics(self.analytics, values[meta_words(t) :], count=n, metric=self.metric)
+            answers = values[self._baseline.stop :]
+            comparison, profile = decode_analytics(self.analytics, answers, count=n, metric=self.metric)
         answer = tuple(values[meta_words(t) :]) if self.query else ()
         if self.query:
             ANSWERS[self.query.kind].check(self.query, answer, count=n)
@@ -275,6 +299,7 @@ class MetaLayout:
             holdout_examples=held,
             holdout_score=score / _FIXED / held if held else None,
             holdout_loss=loss / _FIXED / held if held else None,
+            holdout_baseline=_decode_baseline(values[self._baseline], held, n) if self._has_baseline else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
             log2_rms=tuple(log / _LOG_UNIT / n + _LOG_LOW for log in logs),
             work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
@@ -289,21 +314,23 @@ class MetaLayout:
 
         Zeros would count toward the cohort, and expose the scores of the devices that have such examples. One uniform
         word makes the sum's word uniform, so a sum shows held-out scores only if they come from all of its devices.
+        The baseline's words are blinded separately, because some trainers have scores but no baseline.
 
         Args:
             words: uint64 of shape (words,). Not changed.
             randomness: returns the given number of unpredictable bytes.
         """
-        if self.private or words[_HOLDOUT.start]:
-            return words
         blinded = words.copy()
-        blinded[_HOLDOUT] = np.frombuffer(randomness(words[_HOLDOUT].nbytes), dtype=np.uint64)
+        for group in self._holdout_groups:
+            if not words[group.start]:
+                blinded[group] = np.frombuffer(randomness(words[group].nbytes), dtype=np.uint64)
         return blinded
 
     def clear_blinded_holdout(self, words: Words) -> None:
         """Zero the held-out words of an unmasked sum in place, if a device has blinded them."""
-        if not self.private and words[_HOLDOUT.start] >= _BLINDED:
-            words[_HOLDOUT] = 0
+        for group in self._holdout_groups:
+            if words[group.start] >= _BLINDED:
+                words[group] = 0
 
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
         """Return summed words in which no contribution has more held-out examples than the median one.
@@ -317,20 +344,9 @@ class MetaLayout:
         """
         if size := count_words(self._counts):
             total = np.concatenate((total[:-size], level_counts([words[-size:] for words in each])))
-        held = _HOLDOUT.start
-        counts = sorted(int(words[held]) for words in each if words[held])
-        if len(counts) < 2:
-            return total
-        most = counts[(len(counts) - 1) // 2]
-        sums = [int(value) for value in total[_HOLDOUT]]
-        for words in each:
-            examples, *said = (int(value) for value in words[_HOLDOUT])
-            if examples > most:
-                sums[0] -= examples - most
-                for place, value in enumerate(said, start=1):
-                    sums[place] -= value - value * most // examples
         levelled = total.copy()
-        levelled[_HOLDOUT] = np.array(sums, dtype=np.uint64)
+        for group in self._holdout_groups:
+            levelled[group] = _level(total[group], [words[group] for words in each])
         return levelled
 
     def _decode_private(self, n: int, count: int | None) -> MetaSum:
@@ -355,11 +371,41 @@ def private_meta(count: int = 1) -> Words:
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
     """Return M for a model of this many tensors, in a plan with this analytics query."""
-    return (
-        _SCALARS
-        + 2 * tensors
-        + (0 if analytics is None else analytics_words(analytics) + count_words(analytics.counts))
-    )
+    words = _SCALARS + 2 * tensors
+    if analytics is not None:
+        words += BASELINE_WORDS * analytics.baseline + analytics_words(analytics) + count_words(analytics.counts)
+    return words
+
+
+def _level(total: Words, each: Sequence[Words]) -> Words:
+    """Apply `MetaLayout.level_holdout` to one group of words."""
+    counts = sorted(int(words[0]) for words in each if words[0])
+    if len(counts) < 2:
+        return total
+    most = counts[(len(counts) - 1) // 2]
+    sums = [int(value) for value in total]
+    for words in each:
+        examples, *said = (int(value) for value in words)
+        if examples > most:
+            sums[0] -= examples - most
+            for place, value in enumerate(said, start=1):
+                sums[place] -= value - value * most // examples
+    return np.array(sums, dtype=np.uint64)
+
+
+def _encode_baseline(contribution: Contribution) -> tuple[int, int]:
+    if contribution.holdout_baseline is None:
+        return 0, 0
+    examples = contribution.holdout_examples
+    return examples, _fixed(contribution.holdout_baseline * examples)
+
+
+def _decode_baseline(words: Sequence[int], held: int, count: int) -> float | None:
+    examples, error = words
+    _check("baseline_examples", examples, 0, count * _WORD_CAP)
+    _check("baseline_error", error, 0, count * _WORD_CAP)
+    # On other examples than the model's, it would not be comparable.
+    return error / _FIXED / examples if 0 < examples == held else None
 
 
 def _fixed(value: float) -> int:

@@ -194,6 +194,15 @@ class Output:
         """The dtype in which the model takes targets."""
         return INT32 if self.task is Task.CLASSIFICATION else FLOAT32
 
+    def can_forecast(self, inputs: Sequence[Input]) -> bool:
+        """Return whether the only input is a window of measured rows, and the output has one or more such rows."""
+        if len(inputs) != 1 or inputs[0].dtype != FLOAT32 or len(inputs[0].shape) != 2:
+            return False
+        channels = inputs[0].shape[1]
+        if len(self.shape) == 1:
+            return channels in (1, self.shape[0])
+        return self.shape[1:] == (channels,)
+
     def validate(self, inputs: Sequence[Input]) -> None:
         """Check that the fields agree with each other and with the model's inputs.
 
@@ -218,6 +227,8 @@ class Output:
             raise _malformed(f"the output name {self.name!r} is invalid")
         if self.autoencodes and [each.shape for each in inputs] != [self.target_shape]:
             raise _malformed(f"the target of output {self.name!r} does not have the shape of the only input")
+        if self.forecasts and not self.can_forecast(inputs):
+            raise _malformed(f"output {self.name!r} does not have the shape of rows of the only input")
         if (padding := self.padding) and not (
             padding.input < len(inputs)
             and padding.axes <= len(self.shape)

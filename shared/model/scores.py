@@ -49,6 +49,11 @@ def target_of(output: Output, x: Array, y: Array) -> Array:
     return part_of(y, output.name)
 
 
+def last_row(x: Array, output: Output) -> Array:
+    """Return the last row of each window, in a shape that broadcasts to a forecaster's output."""
+    return x[:, -1] if len(output.shape) == 1 else x[:, -1:]
+
+
 def counted(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray[np.bool_]:
     """Return False for each padded step and each ignored label, and True for the rest.
 

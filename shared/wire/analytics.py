@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire.codec import SPARSE
+from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE
 from fleetfed.shared.wire.fields import Bytes32, Positive
 
 MAX_CLASSES: Final = 100
@@ -109,12 +109,14 @@ class AnalyticsQuery:
             the model's float inputs.
         compare: a newer and an older version to score on the same held-out examples; empty for none.
         counts: the predictions to count on the held-out examples, for the plan's model; None for none.
+        baseline: whether to measure a regression's trivial baseline on the held-out examples.
     """
 
     classes: Annotated[int, Range(0, MAX_CLASSES)] = 0
     channels: Annotated[int, Range(0, MAX_CHANNELS)] = 0
     compare: Annotated[tuple[VersionRef, ...], Length(0, 2)] = ()
     counts: CountQuery | None = field(default=None, metadata=SPARSE)
+    baseline: bool = field(default=False, metadata=MUST_UNDERSTAND)
 
     @property
     def features(self) -> int:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, Self
+
+from fleetfed.shared.wire.codec import SPARSE
 
 _HOLDOUT: Final = "holdout_"
 UNCONFIRMED: Final = "holdout_unconfirmed"
@@ -16,6 +18,14 @@ NOISE: Final = "holdout_noise"
 """Name of the `Measurement.noise` of the held-out metrics in a DP round."""
 MONITOR: Final = "monitor"
 """The key under which a row of the history names the metric that decides. Rounds with the default metrics omit it."""
+BASELINE: Final = "baseline_error"
+"""Name of the error of a regression's trivial baseline on the validation set."""
+HOLDOUT_BASELINE: Final = f"{_HOLDOUT}{BASELINE}"
+BASELINE_WARNING: Final = (
+    "the model does not beat the trivial baseline (the last value for a forecaster, otherwise the mean). Train for "
+    "more rounds or on more data, or use the baseline instead. See docs/how-to/forecasts.md"
+)
+_ROUNDS_TO_LEARN: Final = 5
 
 
 class Metric(StrEnum):
@@ -71,12 +81,14 @@ class Score:
         value: the measured value.
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
         confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
+        baseline: for an error, that of the trivial baseline on the same examples, if it is known.
     """
 
     metric: Metric
     value: float
     held_out: bool = False
     confirmed: bool = True
+    baseline: float | None = field(default=None, metadata=SPARSE)
 
     @classmethod
     def of(cls, metrics: Mapping[str, object], monitor: Metric | None = None) -> Self | None:
@@ -90,7 +102,11 @@ class Score:
             for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
-                    return cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
+                    score = cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
+                    baseline = metrics.get(HOLDOUT_BASELINE if held_out else BASELINE)
+                    if metric is Metric.ERROR and isinstance(baseline, float | int):
+                        return replace(score, baseline=float(baseline))
+                    return score
         return None
 
     @classmethod
@@ -110,7 +126,14 @@ class Score:
             return False
         return self.value <= target if self.metric.lower_is_better else self.value >= target
 
+    @property
+    def misses_baseline(self) -> bool:
+        """Whether there is a baseline, and the model is no better."""
+        return self.baseline is not None and not self.value < self.baseline
+
     def __str__(self) -> str:
+        if self.baseline is not None:
+            return f"{self.value:.4g} (baseline {self.baseline:.4g})"
         return f"{self.value:.4g}" if self.metric.lower_is_better else f"{self.value:.4f}"
 
 
@@ -143,6 +166,20 @@ class Best:
     def is_final(self, patience: int) -> bool:
         """Return whether a run stops early, after ``patience`` scores that were no better; 0 never stops."""
         return 0 < patience <= self.stale
+
+
+def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
+    """Return a warning if the model has trained for five rounds, and does not beat its baseline in the last one.
+
+    Args:
+        rounds: The metrics of recent rounds, by the version that each made, or by 0 if it made none.
+    """
+    latest = max(rounds, default=0)
+    # A published model has a version that no round made, so it gets its own five rounds.
+    if not all(latest - age in rounds for age in range(_ROUNDS_TO_LEARN)):
+        return []
+    score = Score.of(rounds[latest], Metric.ERROR)
+    return [BASELINE_WARNING] if score is not None and score.misses_baseline else []
 
 
 def worse_by(before: float, after: float, metric: Metric) -> float:

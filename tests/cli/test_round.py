@@ -110,3 +110,9 @@ def test_setting_a_whole_table_keeps_the_values_of_other_options() -> None:
     arguments = {"aggregation": {"minimum_cohort": 20}}
     round.add_setting(arguments, "aggregation={weight_cap=1}")
     assert arguments == {"aggregation": {"minimum_cohort": 20, "weight_cap": 1}}
+
+
+def test_status_line_warns_if_the_model_does_not_beat_its_baseline() -> None:
+    scores = {"error": 0.6, "baseline_error": 0.2}
+    shown = round.status_line(status(*(MADE | scores | {"version": each} for each in range(4, 9))))
+    assert shown.endswith("error 0.6 (baseline 0.2); the model does not beat the baseline")

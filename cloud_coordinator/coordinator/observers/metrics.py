@@ -9,8 +9,10 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import METRICS, site_label, stored_report
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.metric import baseline_warnings
 
 _NAMED: Final = 10
 """Most sites that the warning names."""
@@ -18,9 +20,14 @@ _NAMED: Final = 10
 
 @dataclass(kw_only=True, eq=False)
 class MetricsObserver(Observer):
-    """Stores the `MetricReport` of each round that measured a model."""
+    """Stores the `MetricReport` of each round that measured a model.
+
+    Attributes:
+        history: The last finished rounds, oldest first.
+    """
 
     context: Context
+    history: Sequence[RoundRecord]
     _unscored: Sequence[str] = field(default=(), init=False)
 
     def record(self, result: ClosedRound) -> Findings:
@@ -43,7 +50,8 @@ class MetricsObserver(Observer):
         return Findings()
 
     def warnings(self) -> Iterator[str]:
-        """Name the sites without a held-out score, if no validation set replaces these scores."""
+        """Warn if the model misses its baseline. Without a validation set, name the sites that have no score."""
+        yield from baseline_warnings({each.version: each.report for each in self.history})
         if self._unscored:
             names = ", ".join(self._unscored[:_NAMED]) + (" and others" if len(self._unscored) > _NAMED else "")
             yield (

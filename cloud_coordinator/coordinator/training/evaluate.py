@@ -11,6 +11,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
+from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
@@ -25,7 +26,7 @@ from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import counted, score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import BASELINE, Metric
 
 _log = logging.getLogger(__name__)
 
@@ -54,9 +55,12 @@ class Evaluator:
         self._card: ModelCard | None = None
         self._model: Model | None = None
         self._batches: Batches = uncached
+        self._baseline: dict[str, float] = {}
 
     def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
         """Return a model file's mean metric, by its name, and mean loss; no loss for a file that only infers.
+
+        A regression also gets the error of its trivial baseline.
 
         Raises:
             ConfigError: The validation set does not fit the model, or no TFLite runtime is installed.
@@ -66,17 +70,22 @@ class Evaluator:
         if card.signatures == INFERENCE:
             x, y = (data := self._load(card)).batch(np.arange(len(data)))
             with Model(file, card) as model:
-                return {card.metric: float(score_examples(card, model.infer(x), x, y).mean())}
+                return {card.metric: float(score_examples(card, model.infer(x), x, y).mean())} | _baseline(card, data)
         if self._model is None or self._card != card:
             self._data = self._load(card)
             self._model = Model(file, card, module=self._module)
             self._card, self._batches = card, FeatureCache().batches(self._data, card)
+            self._baseline = _baseline(card, self._data)
         self._model.set_weights(read_weights(file, card.table))
         # The features of all examples may not fit into the memory together.
         model, data = self._model, self._data
         chunks = np.split(np.arange(len(data)), range(card.batch, len(data), card.batch))
         result = Evaluation.total(model.evaluate(*self._batches(model, data, at), w=data.weights(at)) for at in chunks)
-        return {card.metric.value: result.score_sum / result.examples, "loss": result.loss_sum / result.examples}
+        return {
+            card.metric.value: result.score_sum / result.examples,
+            **self._baseline,
+            "loss": result.loss_sum / result.examples,
+        }
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
         """Count a classifier's predictions for all of its metrics; None for other models and for outputs like NaN.
@@ -128,6 +137,10 @@ class Evaluator:
         for note in data.notes:
             _log.warning("validation data: %s", note)
         return data
+
+
+def _baseline(card: ModelCard, data: Dataset) -> dict[str, float]:
+    return {BASELINE: baseline_error(card, data, training=data)} if has_baseline(card) else {}
 
 
 AnyEvaluator = Evaluator | CustomEvaluator

@@ -17,7 +17,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
-from fleetfed.shared.wire.metric import MONITOR, NOISE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import BASELINE, MONITOR, NOISE, UNCONFIRMED, Metric
 
 METRICS: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
@@ -123,7 +123,11 @@ class RunMetrics:
 
     def _holdout(self, version: int, meta: MetaSum, fewest: int) -> Measurement:
         counted = self._measure(meta, fewest)
-        means = {self.card.metric.value: meta.holdout_score, Metric.LOSS.value: meta.holdout_loss}
+        means = {
+            self.card.metric.value: meta.holdout_score,
+            BASELINE: meta.holdout_baseline,
+            Metric.LOSS.value: meta.holdout_loss,
+        }
         known = {name: value for name, value in means.items() if value is not None}
         return replace(counted, version=version, values=known | counted.values)
 

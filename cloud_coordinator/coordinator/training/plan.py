@@ -15,9 +15,10 @@ from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analyt
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
+from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.meta import meta_words
+from fleetfed.shared.aggregate.meta import BASELINE_WORDS, meta_words
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -94,7 +95,7 @@ def training_purpose(
         devices: The number of devices that can answer, or 0 if unknown.
         last_sum: The number of updates in the largest sum of the previous round.
         seconds: The devices' time budget for training, or 0 to use the configured one.
-        analytics: What else devices measure. The counts for the configured metrics are added.
+        analytics: What else devices measure. The counts for the configured metrics and a baseline are added.
 
     Raises:
         ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
@@ -109,7 +110,7 @@ def training_purpose(
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
     class_weights(config.training.class_weight, card)
-    analytics = _with_counts(analytics, config, card)
+    analytics = _with_metrics(analytics, config, card)
     live = card.always_live or history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, training, live=live)
     sketch: tuple[int, ...] = ()
@@ -118,6 +119,8 @@ def training_purpose(
         quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
+        if has_baseline(card):
+            words += BASELINE_WORDS
         slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch and card.local_base:
             # Fine-tuning is short, and a sketch's noise costs an adapter much of its progress before the sketch grows.
@@ -156,7 +159,7 @@ def evaluation_purpose(
         model_sha256=base.sha256,
         since=history.since,
         metric=card.metric,
-        analytics=_with_counts(analytics, config, card),
+        analytics=_with_metrics(analytics, config, card),
     )
 
 
@@ -167,8 +170,10 @@ def _check_signatures(card: ModelCard) -> None:
         )
 
 
-def _with_counts(analytics: AnalyticsQuery | None, config: RoundConfig, card: ModelCard) -> AnalyticsQuery | None:
+def _with_metrics(analytics: AnalyticsQuery | None, config: RoundConfig, card: ModelCard) -> AnalyticsQuery | None:
     counts = RunMetrics(config, card).query()
+    if has_baseline(card) and config.reports_own_metric:
+        analytics = replace(analytics or AnalyticsQuery(), baseline=True)
     return analytics if counts is None else replace(analytics or AnalyticsQuery(), counts=counts)
 
 

@@ -75,8 +75,12 @@ def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
         capped = whole is None or sum(weights) < total.holdout_examples
         return trim(statistics.fmean(values, weights) if capped else whole or 0.0, values)
 
+    baseline = total.holdout_baseline
+    if baseline is not None:
+        baseline = mean(baseline, [each.holdout_baseline or 0.0 for each in votes])
     return replace(
         total,
+        holdout_baseline=baseline,
         holdout_examples=sum(weights),
         holdout_score=mean(total.holdout_score, [each.holdout_score or 0.0 for each in votes]),
         holdout_loss=mean(total.holdout_loss, [each.holdout_loss or 0.0 for each in votes]),

@@ -54,7 +54,8 @@ function scoreOn(named, heldOut) {
   const monitor = named.monitor ?? shown.settings?.monitor;
   for (const metric of [monitor, "accuracy", "error", "loss"].filter(Boolean)) {
     const value = named[heldOut ? `holdout_${metric}` : metric];
-    if (typeof value === "number") return { metric, value, heldOut };
+    const baseline = metric === "error" ? named[heldOut ? "holdout_baseline_error" : "baseline_error"] : null;
+    if (typeof value === "number") return { metric, value, heldOut, baseline };
   }
   return null;
 }
@@ -64,9 +65,10 @@ const isComparable = (one, other) => one && one.metric === other?.metric && one.
 
 const scoreText = (score, digits = 1) => {
   if (!score) return "–";
+  const baseline = typeof score.baseline === "number" ? ` (baseline ${+score.baseline.toPrecision(4)})` : "";
   return isFraction(score.metric)
     ? `${(100 * score.value).toFixed(digits)} %`
-    : `${+score.value.toPrecision(4)}`;
+    : `${+score.value.toPrecision(4)}${baseline}`;
 };
 
 const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -1,0 +1,57 @@
+"""The trivial baseline of a regression: the last row for a forecaster, and otherwise the mean of the targets."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.scores import counted, last_row, score_examples
+from fleetfed.shared.wire.metric import Metric
+
+if TYPE_CHECKING:
+    from fleetfed.shared.data.dataset import Dataset
+
+
+def has_baseline(card: ModelCard) -> bool:
+    """Return whether a model's error has a baseline. Without inputs in the card, only the trainer knows its meaning."""
+    return bool(card.inputs) and card.task is Task.REGRESSION and card.metric is Metric.ERROR and not card.autoencoder
+
+
+def baseline_error(card: ModelCard, examples: Dataset, *, training: Dataset) -> float:
+    """Return the baseline's mean absolute error.
+
+    Args:
+        card: The card of a model that `has_baseline`.
+        examples: The examples to measure; at least one.
+        training: The examples whose mean target is the prediction, unless the model forecasts.
+    """
+    mean = None if card.output.forecasts else _mean_target(card, training)
+    total = 0.0
+    for x, y in _batches(card, examples):
+        guess = last_row(x, card.output) if mean is None else mean
+        predicted = np.broadcast_to(guess, (len(x), *card.output.shape))
+        total += float(score_examples(card, predicted, x, y).sum())
+    return total / len(examples)
+
+
+def _mean_target(card: ModelCard, data: Dataset) -> Array:
+    """Return the mean of each position along the targets' last axis, without the padding."""
+    total, count = np.zeros(card.output.shape[-1:]), 0
+    for x, y in _batches(card, data):
+        targets = part_of(y, card.output.name)
+        rows = targets[counted(card, card.output, x, targets)]
+        total += rows.sum(axis=0, dtype=np.float64)
+        count += len(rows)
+    return total / max(count, 1)
+
+
+def _batches(card: ModelCard, data: Dataset) -> Iterator[tuple[Array, Array]]:
+    values = sum(math.prod(each.shape) for each in card.inputs) + math.prod(card.output.shape)
+    size = max(1, BLOCK_VALUES // values)
+    for start in range(0, len(data), size):
+        yield data.batch(np.arange(start, min(start + size, len(data))))
