@@ -63,7 +63,7 @@ def of_sources(sources: Sequence[DataSource], *, bins: int = 0, class_names: Seq
 
 
 def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
-    """Ask for the number of features, then for their moments, and then for histograms around the means.
+    """Ask for the number of features, then for their moments, and then for histograms and the targets' moments.
 
     Raises:
         ConfigError: An argument is invalid, or the devices disagree about the number of features.
@@ -80,12 +80,26 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
         )
     query = replace(query, features=max(features, 1))
     found = _answer(ask, query, count)
-    if not bins:
-        return found
-    # The bins of a constant feature need a width too.
-    reach = _SPAN * np.where(found.variance > 0, found.std, np.maximum(np.abs(found.mean), 1.0))
-    low, high = (tuple(each.tolist()) for each in (found.mean - reach, found.mean + reach))
-    return _answer(ask, replace(query, bins=bins, low=low, high=high), count)
+    values, uneven = divmod(int(found.class_counts.sum()) + found.other_labels, max(found.examples, 1))
+    has_targets = 0 < values <= MAX_FEATURES and not uneven and not class_names
+    if has_targets and found.other_labels:
+        query = replace(query, targets=values)
+    if bins:
+        # The bins of a constant feature need a width too.
+        reach = _SPAN * np.where(found.variance > 0, found.std, np.maximum(np.abs(found.mean), 1.0))
+        low, high = (tuple(each.tolist()) for each in (found.mean - reach, found.mean + reach))
+        query = replace(query, bins=bins, low=low, high=high)
+    if query.bins or query.targets:
+        found = _answer(ask, query, count)
+    return _with_label_moments(found, values) if has_targets and not query.targets else found
+
+
+def _with_label_moments(found: Statistics, values: int) -> Statistics:
+    """Add the common moments of targets that are small integers. These look like classes, so they were counted."""
+    labels = np.arange(len(found.class_counts))
+    mean = found.class_shares @ labels
+    variance = found.class_shares @ np.square(labels - mean)
+    return replace(found, target_mean=np.full(values, mean), target_variance=np.full(values, variance))
 
 
 def _answer(ask: Ask, query: StatisticsQuery, count: int) -> Statistics:

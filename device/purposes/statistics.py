@@ -29,5 +29,7 @@ class Describe:
         # Zeros for a feature would count toward the cohort, and expose the devices that have it.
         if not words or (self.query.features and not decode_statistics(self.query, words, count=1).count.all()):
             detail = f"the statistics need {self.query.features} features, each with a value that is not missing"
+            if self.query.targets:
+                detail += f", and {self.query.targets} values in each target"
             raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, detail)
         return words

@@ -8,6 +8,7 @@ devices                     1; a query without features ends before this word
 examples                    the device's examples
 labels (257 words)          how often each class occurs, then the labels that are not one of these classes
 moments (8 per feature)     values, missing values, their sum as 2 digits and the sum of their squares as 4
+moments (8 per target)      the same for each value of a target, if the query has ``targets``
 histogram (bins per         values per bin; the first and last bins include all values beyond them
 feature)
 ==========================  ====================================================================================
@@ -15,10 +16,13 @@ feature)
 Digits have 46 bits, like every meta word. A sum is in units of 2**-32, plus 2**91 so that it is not negative. Squares
 are in units of 2**-64. The arithmetic stays in integers, because floats would lose a small variance next to a large
 mean.
+
+An absurd value, such as a sensor's error code, counts as missing; see `_plausible_range`.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -43,6 +47,12 @@ _WIDTH: Final = 24
 _LABELS: Final = _WIDTH + 2
 _MOMENTS: Final = _LABELS + MAX_LABELS + 1
 _PER_FEATURE: Final = 8
+_SAMPLED: Final = 1 << 16
+_RARE: Final = 0.01
+_ERROR_CODES: Final = 3
+_FEWEST_FOR_SPREAD: Final = 20
+_SPREADS: Final = 5
+_MAGNITUDES: Final = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -58,12 +68,15 @@ class Statistics:
         class_counts: How often each class occurs, as int64 of shape (classes,).
         other_labels: The number of labels that are in no class, such as regression targets and unlisted names.
         count: The number of values of each feature, as int64 of shape (features,).
-        missing: The number of missing values (NaN, infinity or an empty cell) of each feature, with the same shape.
+        missing: The number of missing values of each feature, with the same shape. These are NaN, infinity, empty
+            cells, and rare values that are absurdly far from all others on their device.
         mean: The mean of each feature, as float64 of shape (features,). It is 0 for a feature without values.
         variance: The population variance of each feature, with the same shape.
         histogram: The number of values in each bin, as int64 of shape (features, bins). The first and last bins include
             all values beyond them.
         edges: The edges of the bins, as float64 of shape (features, bins + 1).
+        target_mean, target_variance: The same moments of each value of a flattened target, as float64 of shape
+            (values,). They are empty unless the targets are numbers, with at most 1,024 values each.
     """
 
     devices: int
@@ -77,6 +90,8 @@ class Statistics:
     variance: Floats
     histogram: Counts
     edges: Floats
+    target_mean: Floats
+    target_variance: Floats
 
     @property
     def std(self) -> Floats:
@@ -91,18 +106,23 @@ class Statistics:
 
 def statistics_words(query: StatisticsQuery) -> int:
     """Return the number of words that answer a query."""
-    return _MOMENTS + query.features * (_PER_FEATURE + query.bins) if query.features else _WIDTH
+    if not query.features:
+        return _WIDTH
+    return _MOMENTS + query.features * (_PER_FEATURE + query.bins) + query.targets * _PER_FEATURE
 
 
 def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
     """Return one device's words for all examples of a data set, even if ``data`` is a subset of them.
 
-    There are no words if the examples do not have the query's number of features.
+    There are no words if the examples do not have the query's number of features and targets.
     """
     width = sum(part.shape[-1] for part in data.all_inputs.values())
     words = _digits(width, _WIDTH, bits=1)
     if width != query.features:
         return () if query.features else tuple(words)
+    targets = data.all_targets
+    if query.targets not in (0, targets[:1].size):
+        return ()
     words += (1, len(data.all_targets), *_count_labels(data, query.class_names).tolist())
     histograms: list[int] = []
     edges = iter(_edges(query))
@@ -111,6 +131,10 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
             moments, histogram = _measure(part[..., feature], scale or 1.0, next(edges))
             words += moments
             histograms += histogram.tolist()
+    are_numbers = not data.names and targets.dtype.kind in "iuf"
+    for place in range(query.targets):
+        values = targets.reshape(len(targets), -1)[:, place] if are_numbers else np.empty(0)
+        words += _measure(values, 1.0, np.zeros(1))[0]
     return (*words, *histograms)
 
 
@@ -128,12 +152,37 @@ def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
     return counts
 
 
+def _plausible_range(values: NDArray[Any]) -> tuple[float, float]:
+    """Return the limits beyond which a value of one feature is absurd. The values have shape (n, ...).
+
+    The usual range omits at most three distinct values at each end, and only rare ones. So it keeps the many different
+    peaks of a sparse feature such as rain, which a range between two quantiles would lose.
+    """
+    sample = values[:: 1 + values.size // _SAMPLED]
+    ordered = np.sort(sample[np.isfinite(sample)].astype(np.float64))
+    if not ordered.size:
+        return -math.inf, math.inf
+    # Overlapping windows repeat one reading as often as a window has rows.
+    rare = min(max(int(_RARE * ordered.size), sample[0].size), ordered.size // 4)
+    distinct = np.unique(ordered)
+    codes = min(_ERROR_CODES, len(distinct) - 1)
+    low, high = float(min(ordered[rare], distinct[codes])), float(max(ordered[-1 - rare], distinct[-1 - codes]))
+    if low < high and ordered.size >= _FEWEST_FOR_SPREAD:
+        margin = _SPREADS * (high - low)
+    else:
+        margin = _MAGNITUDES * max(abs(low), abs(high), 1.0)
+    return low - margin, high + margin
+
+
 def _measure(values: NDArray[Any], scale: float, edges: Floats) -> tuple[list[int], Counts]:
     """Return the moment words and the histogram of one feature, whose values have shape (n, ...)."""
     count = total = squares = 0
     histogram = np.zeros(len(edges) - 1, dtype=np.int64)
+    # Bytes cannot be absurd, and the bright pixels of a dark image are not errors.
+    low, high = (-math.inf, math.inf) if values.dtype == np.uint8 else _plausible_range(values)
     for block in blocks(values):
-        found = block[np.isfinite(block)].astype(np.float64) * scale
+        found = block[np.isfinite(block)].astype(np.float64)
+        found = found[(low <= found) & (found <= high)] * scale
         if found.size:
             mean = round(float(found.mean()) * _UNIT)
             count += found.size
@@ -182,15 +231,19 @@ def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: in
     """Decode the summed answers to a query with features that ``count`` devices got. Raises like `check_statistics`."""
     devices, examples = words[_WIDTH:_LABELS]
     labels = np.array(words[_LABELS:_MOMENTS], dtype=np.int64)
-    end = _MOMENTS + query.features * _PER_FEATURE
+    end = _MOMENTS + (query.features + query.targets) * _PER_FEATURE
     rows = [words[at : at + _PER_FEATURE] for at in range(_MOMENTS, end, _PER_FEATURE)]
     moments = [(row[0], _number(row[2:4]) - devices * _ZERO, _number(row[4:])) for row in rows]
     spreads = [n * squares - total * total for n, total, squares in moments]
     _require(min(spreads) >= 0, "a variance is negative")
-    counts = np.array([row[:2] for row in rows], dtype=np.int64)
+    counts = np.array([row[:2] for row in rows[: query.features]], dtype=np.int64)
     histogram = np.array(words[end:], dtype=np.int64).reshape(query.features, query.bins)
     _require(not query.bins or np.array_equal(histogram.sum(axis=1), counts[:, 0]), "a histogram has a wrong total")
     classes = max(len(np.trim_zeros(labels[:-1], "b")), len(query.class_names))
+    mean = np.array([total / (max(n, 1) * _UNIT) for n, total, _ in moments])
+    variance = np.array([each / (max(n, 1) * _UNIT) ** 2 for each, (n, _, _) in zip(spreads, moments, strict=True)])
+    has_targets = all(row[0] for row in rows[query.features :])
+    targets = slice(query.features, None) if has_targets else slice(0)
     return Statistics(
         devices=devices,
         left_out=count - devices,
@@ -199,8 +252,10 @@ def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: in
         other_labels=int(labels[-1]),
         count=counts[:, 0],
         missing=counts[:, 1],
-        mean=np.array([total / (max(n, 1) * _UNIT) for n, total, _ in moments]),
-        variance=np.array([each / (max(n, 1) * _UNIT) ** 2 for each, (n, _, _) in zip(spreads, moments, strict=True)]),
+        mean=mean[: query.features],
+        variance=variance[: query.features],
+        target_mean=mean[targets],
+        target_variance=variance[targets],
         histogram=histogram,
         edges=_edges(query),
     )

@@ -42,6 +42,7 @@ class StatisticsQuery:
         class_names: the classes of labels that are strings.
         bins: the bins of each feature's histogram; 0 for no histograms.
         low, high: the first and the last edge of each histogram.
+        targets: the number of values that an example's target must have; 0 for no moments of the targets.
     """
 
     kind: Literal["statistics"] = "statistics"
@@ -50,6 +51,7 @@ class StatisticsQuery:
     bins: Annotated[int, Range(0, MAX_BINS)] = 0
     low: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
     high: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
+    targets: Annotated[int, Range(0, MAX_FEATURES)] = field(default=0, metadata=MUST_UNDERSTAND)
 
     def __post_init__(self) -> None:
         ranges = self.features if self.bins else 0

@@ -90,3 +90,27 @@ def test_data_describe_applies_target_and_ignore_options(tmp_path: Path) -> None
     failed = CliRunner().invoke(cli, arguments)
     assert "pass --ignore 'time'" in f"{failed.output}{failed.exception}"
     assert "normal for regression" in CliRunner().invoke(cli, [*arguments, "--ignore", "time"]).output
+
+
+@pytest.mark.parametrize("code", [65535, -127, 1e30])
+@pytest.mark.parametrize("rows", [40, 2000])
+def test_one_absurd_reading_distorts_neither_inputs_nor_targets(rows: int, code: float) -> None:
+    readings = np.random.default_rng(0).normal((21, 1), (1.2, 0), (10, rows, 2)).astype(np.float32)
+    readings[0, 20] = code
+    spans = np.lib.stride_tricks.sliding_window_view(readings, 9, axis=1).swapaxes(2, 3)
+    found = statistics([(each[:, :-1], each[:, -1]) for each in spans], bins=0)
+    assert found.missing.tolist() == [8, 8]
+    for mean, variance in ((found.mean, found.variance), (found.target_mean, found.target_variance)):
+        assert [*mean, *np.sqrt(variance)] == pytest.approx([21, 1, 1.2, 0], abs=0.2)
+
+
+def test_the_peaks_of_sparse_features_are_not_absurd() -> None:
+    x = np.zeros((4000, 2))
+    x[:20, 0], x[0, 1] = np.random.default_rng(0).exponential(500, 20), 1
+    np.testing.assert_allclose(statistics([x]).variance, x.var(axis=0))
+
+
+@pytest.mark.parametrize(("y", "moments"), [([30, 50], [40, 100]), ([300, 500], [400, 10_000]), (["a", "b"], [])])
+def test_only_numeric_targets_have_moments(y: list[object], moments: list[int]) -> None:
+    found = statistics([(np.ones((2, 1)), np.array(y))])
+    assert [*found.target_mean, *found.target_variance] == moments
