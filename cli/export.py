@@ -31,8 +31,10 @@ class _Facts(TypedDict, total=False):
     bytes: int
     patch: Path
     patch_bytes: int
-    mean: tuple[float, ...]
+    mean: tuple[float, ...] | str
     std: tuple[float, ...]
+    target_mean: tuple[float, ...]
+    target_std: tuple[float, ...]
     compared: list[_Compared]
 
 
@@ -226,7 +228,10 @@ def _write(
         write_atomic(out, files["int8"])
         facts: _Facts = {"bytes": len(files["int8"])}
         if card.inputs[0].std:
-            facts |= {"mean": card.inputs[0].mean, "std": card.inputs[0].std}
+            mean = "the window's last row" if card.output.forecasts else card.inputs[0].mean
+            facts |= {"mean": mean, "std": card.inputs[0].std}
+        if card.output.std:
+            facts |= {"target_mean": card.output.mean, "target_std": card.output.std}
     else:
         small = inference_card(plain, card)
         facts = {"card": out.with_suffix(".card"), "bytes": len(plain)}

@@ -40,8 +40,9 @@ def source_options(function: output.F) -> output.F:
     """Add the options for the task of a model that does not state it itself."""
     function = click.option(
         "--task",
-        type=click.Choice(["classification", "multi_label", "regression", "reconstruction"]),
-        help="Task of the model, if it cannot be inferred from the loss.",
+        type=click.Choice(["classification", "multi_label", "regression", "forecast", "reconstruction"]),
+        help="Task of the model, if it cannot be inferred from the loss. With forecast, the targets are later rows "
+        "of the input, and a Keras model predicts the change from the last row.",
     )(function)
     return click.option(
         "--loss",
@@ -160,7 +161,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 @click.option(
     "--standardize",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Output of `fleetfed data describe --json`. The model then standardizes its input with these statistics.",
+    help="Output of `fleetfed data describe --json`. The model then standardizes its input and numeric targets.",
 )
 @click.option("--input-unit", default="", help="Unit of the inputs, such as g. For display only.")
 @click.option(

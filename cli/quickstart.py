@@ -75,6 +75,7 @@ def quickstart(
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
     If the directory contains validation.npz, that file is the validation set. Otherwise, a fifth of the data is
     held out. A Keras model that does not scale its input is made to standardize it if the values are far from 1.
+    The same applies to the targets of a regression.
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """

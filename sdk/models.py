@@ -52,6 +52,8 @@ def build(
         class_names: The name of each class, in order.
         loss: A Keras loss or its name. Defaults to the loss that the model was compiled with.
         task: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss does not tell.
+            With ``forecast``, the targets are later rows of the input, and a Keras model predicts the change from the
+            last row.
         y: The targets of some examples, as for Keras's ``fit``. They show a custom loss's target shape, and whether the
             model is an autoencoder. This replaces the command's ``--data``.
         target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
@@ -61,6 +63,7 @@ def build(
         input_unit: The unit of the inputs, for display.
         columns: The names of the table columns that hold the input, in order.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
+            A regression also learns standardized targets, and returns them in their own unit.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
             batch normalization.
         last_layers: For a .tflite: how many layers at the end learn. Defaults to all.

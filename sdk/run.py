@@ -329,7 +329,7 @@ class Run:
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
 
-        If it was built with ``standardize``, the result is a new model around it that takes raw values.
+        For a forecaster, or with ``standardize``, the result is a new model around it that takes raw values.
 
         Raises:
             ConfigError: The Keras model does not match the trained model.

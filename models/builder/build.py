@@ -34,7 +34,6 @@ from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,
     Scaling,
-    Task,
     TensorKind,
     file_fields,
     main_output,
@@ -88,7 +87,7 @@ def build(
         name: the model's name in cards and topics; the Keras model's own where empty.
         class_names: one per class, or none.
         loss: a Keras loss or its name; what the model was compiled with where None. See `losses` for the rules.
-        task: what the model learns (`Task`), if the loss does not determine it.
+        task: what the model learns (`Task`, or ``forecast``), if the loss does not determine it.
         y: targets of some examples, which show their shape and kind; an empty array if the data has none.
         target_shape: the shape of one example's target, for a custom loss if there is no ``y``.
         clip: whether plans may clip gradients. It costs a little at each step.
@@ -96,7 +95,8 @@ def build(
         input_range: smallest and largest value that the model is made for; devices reject data in another unit.
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
-        standardize: statistics of the data, or their JSON file. The built file standardizes its input with them.
+        standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
+            scales a regression's output back.
         tell: called with each note of `check`, and at the start of each stage that may take minutes.
 
     Raises:
@@ -112,7 +112,7 @@ def build(
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
-    from fleetfed.models.builder.standardize import standardized_input, standardizing
+    from fleetfed.models.builder.standardize import choose_standardization
     from fleetfed.models.builder.statistics import steady
     from fleetfed.models.builder.verify import verify
 
@@ -122,12 +122,9 @@ def build(
     hints = {"loss": loss, "task": task, "y": y, "target_shape": target_shape}
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model), ExitStack() as stack:
         programs = trace_model(model, batch=batch, **hints)
-        if standardize is not None:
-            main = main_output(programs.objective.outputs)
-            autoencoder = main.autoencodes or main.task is Task.RECONSTRUCTION
-            raw = standardized_input(programs, standardize, autoencoder=autoencoder)
-            stack.enter_context(standardizing(model, raw, autoencoder=autoencoder))
-            programs = trace_model(model, batch=batch, std=raw.std if autoencoder else (), **hints)
+        if standardization := choose_standardization(programs, standardize):
+            stack.enter_context(standardization.applied_to(model))
+            programs = trace_model(model, batch=batch, std=standardization.output_moments[1], **hints)
         name = name or valid_name(model.name)
         check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):
@@ -146,8 +143,8 @@ def build(
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         if base is not None:
             card = with_base(card, data, size=base.size, inputs=base.inputs)
-        if standardize is not None:
-            card = replace(card, inputs=(raw,))
+        if standardization:
+            card = standardization.describe(card)
         if is_new:
             tell("Comparing the file with Keras …")
             verify(programs, data, card)

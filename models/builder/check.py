@@ -50,16 +50,18 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
         loss, hints: ``loss``, ``task``, ``y`` and ``target_shape``, as in `fleetfed.models.builder.build`.
 
     Raises:
-        ConfigError: the source cannot be loaded.
+        ConfigError: the source cannot be loaded, or is a forecaster that cannot predict a change.
     """
     model = sources.load(source, compiled=loss is None)
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
+    from fleetfed.models.builder.standardize import choose_standardization
 
     try:
         with quiet(), computing_in(model, "float32"):
             programs = trace_model(model, batch=_BATCH, loss=loss, **hints)
+            choose_standardization(programs, None)
             return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs))
     except CannotBuildError as error:
         return Findings(problems=error.problems)
@@ -91,11 +93,14 @@ def findings_of(built: BuiltModel) -> Findings:
     return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes)
 
 
+def _describe_task(output: Output) -> str:
+    if output.autoencodes:
+        return f"{output.task}, or reconstruction if the data has no target"
+    return "forecast" if output.forecasts else str(output.task)
+
+
 def _interface_facts(inputs: Sequence[Input], outputs: Sequence[Output]) -> dict[str, Any]:
-    tasks = [
-        f"{each.task}, or reconstruction if the data has no target" if each.autoencodes else str(each.task)
-        for each in outputs
-    ]
+    tasks = [_describe_task(each) for each in outputs]
 
     def by_output(values: list[Any]) -> Any:
         return {each.name: value for each, value in zip(outputs, values, strict=True)} if values[1:] else values[0]

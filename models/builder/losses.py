@@ -6,6 +6,7 @@ it ends in a softmax or a sigmoid. The task follows from the loss, and from exam
 - A cross-entropy over classes, or a softmax at the end: classification. Targets are class indices.
 - A binary cross-entropy or a hinge loss: classification into two classes for a single output, else several labels.
 - Any other loss of Keras, or targets with fractions: regression. Targets have the shape of the output.
+- The task ``forecast``: a regression whose targets are later rows of the input.
 - A custom loss: targets are numbers in any shape.
 - An output with the shape of the only input is an autoencoder if the data has no target for it.
 """
@@ -33,6 +34,8 @@ from fleetfed.shared.model.card import Output, Task
 
 Tensor = Any
 
+_FORECAST = "forecast"
+_TASKS = (*Task, _FORECAST)
 _NUMBERED = frozenset({"sparse_categorical_crossentropy", "sparse_categorical_focal_crossentropy"})
 _ONE_HOT = frozenset({"categorical_crossentropy", "categorical_focal_crossentropy", "categorical_hinge"})
 _BINARY = frozenset({"binary_crossentropy", "binary_focal_crossentropy", "hinge", "squared_hinge"})
@@ -78,6 +81,16 @@ def _may_be_negative(output: Tensor) -> bool:
     return operation.type in _SCORES - {"Relu", "Relu6"}
 
 
+def is_linear(output: Tensor) -> bool:
+    """Return whether a traced output ends without an activation, so that it can take any value."""
+    return _may_be_negative(output) and _last_operation(output).type not in ("Elu", "LeakyRelu", "Selu", "Tanh")
+
+
+def is_distance(output: Output) -> bool:
+    """Return whether an output's loss depends only on the difference from its target."""
+    return output.loss in _DISTANCES and not output.custom_loss
+
+
 def ending_of(output: Tensor) -> Ending:
     """Identify the last operation before a traced output."""
     operation = _last_operation(output)
@@ -94,8 +107,8 @@ class Hints:
     task: str = ""
     y: Any = None
     target_shape: tuple[int, ...] | None = None
-    std: tuple[float, ...] = ()
-    """The standard deviation of each feature, for a standardizing autoencoder."""
+    std: Any = None
+    """The standard deviations with which the output is scaled back, as an array that broadcasts to it."""
 
 
 def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints: Hints) -> Objective:
@@ -113,8 +126,8 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
     if hints.loss is None and type(model).train_step is not keras.Model.train_step:
         instead = "move its loss into compute_loss or add_loss, or specify a loss, for example --loss mse"
         raise _problem(model, "the model has a custom train_step, which devices cannot run", instead)
-    if hints.task and hints.task not in list(Task):
-        raise _problem(model, f"unknown task {hints.task!r}", f"use one of {', '.join(Task)}")
+    if hints.task and hints.task not in _TASKS:
+        raise _problem(model, f"unknown task {hints.task!r}", f"use one of {', '.join(_TASKS)}")
     if len(names) > 1 and (hints.task or hints.target_shape):
         instead = "omit them, and pass examples with --data (y= in Python)"
         raise _problem(model, f"--task and --target-shape apply to one output, but the model has {len(names)}", instead)
@@ -145,7 +158,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
             heads.append(replace(head, one_hot=head.one_hot and given is not None))
             continue
         head = custom_loss.fitted(candidates, model.name)
-        if hints.std and head.output.loss in _DISTANCES and not head.output.custom_loss:
+        if hints.std is not None and is_distance(head.output):
             head = replace(head, function=partial(_in_deviations, head.function, hints.std))
         padding = find_padding(interface, index)
         if padding and len(head.output.steps) >= padding.axes:
@@ -154,7 +167,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
     return Objective(interface, tuple(heads), overridden)
 
 
-def _in_deviations(loss: Any, std: tuple[float, ...], target: Tensor, output: Tensor) -> Tensor:
+def _in_deviations(loss: Any, std: Any, target: Tensor, output: Tensor) -> Tensor:
     """Return a loss in standard deviations. In raw units, training would ignore the quiet features."""
     scale = 1 / np.array(std)
     return loss(target * scale, output * scale)
@@ -230,6 +243,10 @@ def _candidates(
 ) -> Iterator[Head]:
     """Yield the head with each form of targets that its loss may take, the likeliest first."""
     model, output, shape = interface.model, head.output, head.output.shape
+    if hints.task == _FORECAST:
+        _check_forecaster(interface, output)
+        yield replace(head, output=replace(output, task=Task.REGRESSION, forecasts=True))
+        return
     same = [each.shape for each in interface.inputs] == [shape] and math.prod(shape) > 1
     if hints.task == Task.RECONSTRUCTION and not same:
         instead = "omit --task (task= in Python)"
@@ -260,6 +277,16 @@ def _candidates(
             yield replace(head, output=custom)
     else:
         yield replace(head, output=replace(output, task=task, autoencodes=unknown))
+
+
+def _check_forecaster(interface: Interface, output: Output) -> None:
+    if not output.can_forecast(interface.inputs):
+        shapes = " and ".join(str(each.shape) for each in interface.inputs)
+        raise _problem(
+            interface.model,
+            f"a forecaster must return rows of its input, but the model takes {shapes} and returns {output.shape}",
+            "take (window, channels) and return (channels,) or (steps, channels), or use --task regression",
+        )
 
 
 def _task(output: Output, ending: Ending, hints: Hints, *, same: bool) -> Task:

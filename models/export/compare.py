@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.export.graph import interpreter_of
-from fleetfed.models.export.standardization import standardize
+from fleetfed.models.export.standardization import restore, standardize
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.arrays import Array, join, part_of
@@ -47,11 +47,11 @@ class Comparison:
         Exported files cannot compute a custom loss. For such a model, the error is the distance from the outputs of the
         first file that was scored. Set ``standardized`` for a file from `make_integer_file`. Errors are in raw units.
         """
-        card, first = self._card, self._card.inputs[0]
+        card = self._card
         outputs = predict(file, standardize(self.x, card) if standardized else self.x)
-        if standardized and first.std and card.autoencoder:
+        if standardized:
             main = part_of(outputs, card.output.name)
-            main[...] = main * first.std + first.mean
+            main[...] = restore(main, self.x, card)
         return self.score_outputs(outputs)
 
     def score_outputs(self, outputs: Array) -> Score:

@@ -111,7 +111,7 @@ def _free_reshapes(graph: Graph) -> None:
         if sum(size is None for size in sizes) == 1:
             shape = np.array([-1 if size is None else int(size) for size in sizes], np.int32)
             each.inputs = [int(each.inputs[0]), graph.add_constant(shape)]
-    _drop_dead(graph)
+    drop_dead(graph)
 
 
 def _fix_shapes(graph: Graph) -> bool:
@@ -152,7 +152,7 @@ def _run(graph: Graph, operators: list[Any], outputs: list[int]) -> list[NDArray
     return [interpreter.get_tensor(detail["index"]) for detail in interpreter.get_output_details()]
 
 
-def _drop_dead(graph: Graph) -> None:
+def drop_dead(graph: Graph) -> None:
     """Remove operators whose results nobody reads."""
     while dead := [each for each in graph.body.operators if not any(graph.uses(int(t)) for t in each.outputs)]:
         graph.remove(dead)

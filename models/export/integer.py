@@ -23,7 +23,7 @@ MOST_EXAMPLES: Final = 500
 def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     """Turn a model file into one that computes with integers only, from its inputs to its outputs.
 
-    If the model standardizes its input, the new file takes standardized values, and an autoencoder returns them.
+    If the model standardizes its input or its targets, the new file takes or returns standardized values.
 
     Args:
         data: a .tflite that infers and trains.
@@ -36,7 +36,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     """
     extras.require("model", "tensorflow", purpose="exporting an int8 model")
     examples = standardize(examples, card)
-    plain = make_inference_file(data, unpack=True, standardized=card if card.inputs[0].std else None)
+    plain = make_inference_file(data, unpack=True, standardized=card)
     graph = Graph(parse(plain), 0)
     ends = {end.tensorIndex: end.name.decode() for end in graph.model.signatureDefs[0].inputs}
     names = [ends[int(tensor)] for tensor in graph.body.inputs]

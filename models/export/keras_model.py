@@ -13,6 +13,7 @@ import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.scores import output_moments
 from fleetfed.shared.model.table import read_weights, split_weights
 
 _PART: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")
@@ -42,13 +43,23 @@ def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
 def for_raw_values(model: Any, card: ModelCard) -> Any:
     """Wrap a Keras model in the standardization that its file has. Return the model itself if there is none."""
     first = card.inputs[0]
-    if not first.mean:
+    if not (first.std or card.output.std):
         return model
     import keras
+    from keras import layers
 
-    x = keras.Input(first.shape)
-    y = model(keras.layers.Normalization(mean=first.mean, variance=np.square(first.std).tolist())(x))
-    return keras.Model(x, keras.layers.Rescaling(first.std, first.mean)(y) if card.autoencoder else y)
+    inputs = [keras.Input(each.shape, dtype=each.dtype, name=each.name) for each in card.inputs]
+    x = inputs[0] if len(inputs) == 1 else keras.tree.pack_sequence_as(getattr(model, "input", inputs), inputs)
+    if card.output.forecasts:
+        last = layers.Cropping1D((first.shape[0] - 1, 0))(x)
+        y = model(layers.Rescaling([1 / each for each in first.std])(layers.Subtract()([x, last])))
+        last = layers.Flatten()(last) if len(card.output.shape) == 1 else last
+        return keras.Model(x, layers.Add()([layers.Rescaling(first.std)(y), last]))
+    y = model(layers.Normalization(mean=first.mean, variance=np.square(first.std).tolist())(x) if first.std else x)
+    if moments := output_moments(first, card.output):
+        mean, std = moments
+        y = layers.Rescaling(std.tolist(), mean.tolist())(y)
+    return keras.Model(x, y)
 
 
 def fill(model: Any, data: bytes, card: ModelCard) -> None:

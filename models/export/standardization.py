@@ -5,44 +5,85 @@ An int8 tensor has one scale for all features. In raw units, it would round a qu
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.models.export.folding import drop_dead
 from fleetfed.models.export.graph import Graph, Operator
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.scores import last_row, output_moments
 
 
 def standardize(x: Array, card: ModelCard) -> Array:
     """Return raw examples of shape (n, ..., features) in standard deviations, if the model standardizes its input."""
     first = card.inputs[0]
-    return ((x - np.array(first.mean)) / first.std).astype(np.float32) if first.std else x
+    if not first.std:
+        return x
+    center = x[:, -1:] if card.output.forecasts else np.array(first.mean)
+    return np.asarray((x - center) / np.array(first.std), np.float32)
+
+
+def restore(y: Array, x: Array, card: ModelCard) -> Array:
+    """Return the main output of a graph without its standardization in raw units. ``x`` holds the raw examples."""
+    moments = output_moments(card.inputs[0], card.output)
+    if moments is None:
+        return y
+    mean, std = moments
+    return np.asarray(y * std + (last_row(x, card.output) if card.output.forecasts else mean))
 
 
 def remove_standardization(graph: Graph, card: ModelCard) -> None:
-    """Make a graph take standardized values, and an autoencoder return them. Its operators must not be fused yet.
+    """Make a graph take what `standardize` returns, and return what `restore` takes. It must not be fused yet.
 
     Raises:
         ConfigError: The converter has merged the standardization with other operators.
     """
-    mean, std = np.array(card.inputs[0].mean), np.array(card.inputs[0].std)
-    for kind, neutral, forward, inverse in ((Operator.ADD, 0, -mean, mean), (Operator.MUL, 1, 1 / std, std)):
-        # The converter omits an operator that has no effect.
-        if np.any(inverse.astype(np.float32) != neutral):
-            _bypass(graph, kind, forward)
-            for _ in card.outputs if card.autoencoder else ():
-                _bypass(graph, kind, inverse)
+    first, forecasts = card.inputs[0], card.output.forecasts
+    if first.std:
+        if forecasts:
+            _remove_last_row(graph)
+        else:
+            _remove_constant(graph, Operator.ADD, -np.array(first.mean))
+        _remove_constant(graph, Operator.MUL, 1 / np.array(first.std))
+    if moments := output_moments(first, card.output):
+        mean, std = moments
+        for _ in card.outputs:
+            if not forecasts:
+                _remove_constant(graph, Operator.ADD, mean.ravel())
+            _remove_constant(graph, Operator.MUL, std.ravel())
 
 
-def _bypass(graph: Graph, kind: int, values: NDArray[np.float64]) -> None:
+def _remove_last_row(graph: Graph) -> None:
+    """Remove the operators that subtract the last row from a forecaster's input, and add it to the output."""
+    subtractions = [each for each in graph.operators(Operator.SUB) if each.inputs[0] in graph.body.inputs]
+    additions = [each for each in graph.operators(Operator.ADD) if each.outputs[0] in graph.body.outputs]
+    _bypass(graph, subtractions)
+    _bypass(graph, additions)
+    drop_dead(graph)
+
+
+def _remove_constant(graph: Graph, kind: int, values: NDArray[np.float64]) -> None:
     """Remove the first operator of a kind whose second operand is this constant."""
-    for operator in graph.operators(kind):
+
+    def has_values(operator: Any) -> bool:
         found = graph.constant(int(operator.inputs[1]))
-        plain = not operator.builtinOptions.fusedActivationFunction
-        if plain and found is not None and found.size in (1, values.size) and np.allclose(found.flat, values, atol=0):
-            break
-    else:
+        return found is not None and found.size in (1, values.size) and np.allclose(found.flat, values, atol=0)
+
+    # The converter omits an operator that has no effect.
+    neutral = 1 if kind == Operator.MUL else 0
+    if np.any(values.astype(np.float32) != neutral):
+        _bypass(graph, filter(has_values, graph.operators(kind)))
+
+
+def _bypass(graph: Graph, candidates: Iterable[Any]) -> None:
+    """Replace the first of these operators that has no activation by its first operand."""
+    operator = next((each for each in candidates if not each.builtinOptions.fusedActivationFunction), None)
+    if operator is None:
         raise ConfigError(
             "the int8 export cannot separate the model's standardization from its layers. Export it as float32, or "
             "train a model without --standardize on standardized data"

@@ -1,10 +1,11 @@
-"""Decide whether a local fleet's model needs standardized inputs, and build it with them."""
+"""Decide whether a local fleet's model needs standardized inputs or targets, and build it with them."""
 
 from __future__ import annotations
 
 import json
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -12,33 +13,87 @@ import numpy as np
 from fleetfed.models import keras_source
 from fleetfed.models.builder import BuiltModel
 from fleetfed.sdk.data.datasets import Examples
+from fleetfed.sdk.run import Run
 from fleetfed.sdk.statistics import statistics
+from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
+from fleetfed.shared.wire.metric import Metric
 
 _SMALL: Final = 0.01
 _LARGE: Final = 5.0
 """Between these two, the largest root mean square of a feature needs no standardization."""
 
 
-def needed(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
-    """Return the devices' federated statistics if the model's input needs standardization, else None."""
-    unscaled = [(each.dtype, each.scaling) for each in card.inputs] == [(FLOAT32, Scaling.NONE)]
-    if not unscaled or devices[0].x.dtype == np.uint8:
+def needed(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
+    """Return the devices' federated statistics if the model needs standardization, else None.
+
+    The moments of the input or the targets are empty if these need none. If the model's ``file`` has already learned
+    the raw targets, it keeps them.
+    """
+    nothing = np.empty(0)
+    inputs = _of_inputs(card, devices)
+    targets = _of_targets(card, devices)
+    if targets is None:
+        return inputs
+    if inputs is not None:
+        return replace(inputs, target_mean=targets.mean, target_variance=targets.variance)
+    if not _is_far_from_one(targets) or (file and _has_learned(file, card, devices[0])):
         return None
+    return replace(targets, mean=nothing, variance=nothing, target_mean=targets.mean, target_variance=targets.variance)
+
+
+def _of_inputs(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
+    unscaled = [(each.dtype, each.scaling) for each in card.inputs] == [(FLOAT32, Scaling.NONE)]
+    if not (unscaled or card.output.forecasts) or devices[0].x.dtype == np.uint8:
+        return None
+    found = _statistics([each.x for each in devices])
+    return found if found and (card.output.forecasts or _is_far_from_one(found)) else None
+
+
+def _of_targets(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
+    """Return the statistics of a regression's targets, with each of their values as a feature."""
+    if not has_baseline(card) or card.output.forecasts or len(card.outputs) > 1:
+        return None
+    return _statistics([each.y.reshape(len(each), -1).astype(np.float32) for each in devices])
+
+
+def _statistics(arrays: Sequence[Array]) -> Statistics | None:
     try:
-        found = statistics([each.x for each in devices], bins=0)
+        return statistics(list(arrays), bins=0)
     except ConfigError:
         return None
-    largest = np.hypot(found.mean, found.std).max()
-    return found if largest > _LARGE or 0 < largest < _SMALL else None
+
+
+def _is_far_from_one(found: Statistics) -> bool:
+    largest = float(np.hypot(found.mean, found.std).max())
+    return largest > _LARGE or 0 < largest < _SMALL
+
+
+def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
+    """Return whether a model has at most half the error of an output of 0, which is about an untrained model's."""
+    error = Run(model=file, card=card).evaluate(examples.x, examples.y)[Metric.ERROR]
+    return error < float(np.abs(examples.y).mean()) / 2
+
+
+def describe(card: ModelCard) -> str:
+    """Say what a model from `build` does with the statistics."""
+    if card.output.forecasts:
+        return "The model predicts the change from the last row, scaled with the devices' statistics"
+    if card.inputs[0].std:
+        what, targets = "inputs", " and the targets" if card.output.std else ""
+    else:
+        what, targets = "targets", ""
+    return f"The {what} are far from 1, so the model now standardizes them{targets} with the devices' statistics"
 
 
 def build(source: str, options: Sequence[str], found: Statistics, y: object = None) -> BuiltModel:
-    """Build like `keras_source.build`, with an input that is standardized with these statistics."""
+    """Build like `keras_source.build`, with an input and targets that are standardized with these statistics."""
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-        json.dump({"mean": found.mean.tolist(), "variance": found.variance.tolist()}, file)
+        names = ("mean", "variance", "target_mean", "target_variance")
+        json.dump({name: getattr(found, name).tolist() for name in names}, file)
         file.flush()
         return keras_source.build(source, *options, f"--standardize={file.name}", y=y)

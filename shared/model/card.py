@@ -103,6 +103,7 @@ class Input:
         scaling: what the model does with the values.
         columns: names of the table columns that hold the values, in order; empty if they are unknown.
         mean, std: constants with which the file standardizes each position of the last axis; empty if it does not.
+            A forecaster subtracts the window's last row instead of the mean.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -157,6 +158,7 @@ class Output:
         next_token: whether each step's target is the following token of the input; see `fleetfed.shared.data.tokens`.
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
+        mean, std: constants with which the file scales back each value of a flattened regression output, or nothing.
     """
 
     name: Annotated[str, Length(1, 100)] = field(default="y", metadata=codec.SPARSE)
@@ -174,6 +176,8 @@ class Output:
     next_token: bool = field(default=False, metadata=codec.SPARSE)
     custom_target: _Shape = field(default=(), metadata=codec.SPARSE)
     steps: _Shape = field(default=(), metadata=codec.SPARSE)
+    mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
+    std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
 
     @property
     def target_shape(self) -> tuple[int, ...] | None:
@@ -227,6 +231,8 @@ class Output:
             raise _malformed(f"the output name {self.name!r} is invalid")
         if self.autoencodes and [each.shape for each in inputs] != [self.target_shape]:
             raise _malformed(f"the target of output {self.name!r} does not have the shape of the only input")
+        if len(self.mean) != len(self.std) or len(self.std) not in (0, math.prod(self.shape)):
+            raise _malformed(f"output {self.name!r} needs one mean and one standard deviation per value")
         if self.forecasts and not self.can_forecast(inputs):
             raise _malformed(f"output {self.name!r} does not have the shape of rows of the only input")
         if (padding := self.padding) and not (

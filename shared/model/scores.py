@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.card import ModelCard, Output, Task
+from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 
 
 class Compared(NamedTuple):
@@ -52,6 +52,18 @@ def target_of(output: Output, x: Array, y: Array) -> Array:
 def last_row(x: Array, output: Output) -> Array:
     """Return the last row of each window, in a shape that broadcasts to a forecaster's output."""
     return x[:, -1] if len(output.shape) == 1 else x[:, -1:]
+
+
+def output_moments(first: Input, output: Output) -> tuple[Array, Array] | None:
+    """Return the mean and the standard deviation with which a file scales an output back, or None if it does not.
+
+    Both broadcast to the output. A forecaster adds the `last_row` instead of the mean.
+    """
+    if output.std:
+        return np.reshape(output.mean, output.shape), np.reshape(output.std, output.shape)
+    if first.std and (output.forecasts or output.autoencodes or output.task is Task.RECONSTRUCTION):
+        return np.array(first.mean), np.array(first.std)
+    return None
 
 
 def counted(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray[np.bool_]:

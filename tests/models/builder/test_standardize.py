@@ -8,7 +8,9 @@ import pytest
 import fleetfed
 from fleetfed.device import Examples
 from fleetfed.models.export.compare import Comparison, predict
+from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.integer import make_integer_file
+from fleetfed.models.export.standardization import restore, standardize
 from fleetfed.shared.errors import ConfigError
 from tests.device.training.test_anomaly import release
 
@@ -18,10 +20,10 @@ X = np.random.default_rng(0).normal((1013, -40, 0, 7), (10, 5, 0.001, 0), (64, 4
 STANDARD = (X - X.mean(axis=0, dtype=float)) / (*X.std(axis=0)[:3], 1)
 
 
-def compiled(layers, loss="mse"):
+def compiled(layers, loss="mse", shape=(4,)):
     import keras
 
-    model = keras.Sequential([keras.Input((4,)), *layers(keras.layers)])
+    model = keras.Sequential([keras.Input(shape), *layers(keras.layers)])
     model.compile("adam", loss)
     return model
 
@@ -87,3 +89,57 @@ def test_standardized_autoencoder_detects_a_fault_in_a_quiet_feature(tmp_path):
     comparison = Comparison(tmp_path, run.card)
     rounded = comparison.score(make_integer_file(run.model, run.card, comparison.x), standardized=True)
     assert rounded.value == pytest.approx(np.abs(run.predict(normal) - normal).mean(), rel=0.3)
+
+
+def check_all_forms(tmp_path, run, model, x, *, net, std, center):
+    """Check that the file and its exports return ``net * std + center``, and that the loss is in deviations."""
+    import keras
+
+    run.to_keras(model).save(tmp_path / "raw.keras")
+    loaded = keras.models.load_model(tmp_path / "raw.keras")
+    for found in (run.predict(x), predict(make_inference_file(run.model), x), np.asarray(loaded(x))):
+        np.testing.assert_allclose((found - center) / std, net, atol=1e-3)
+    rounded = restore(predict(make_integer_file(run.model, run.card, x), standardize(x, run.card)), x, run.card)
+    assert np.abs((rounded - center) / std - net).mean() < 0.1 * net.std()
+    scores = run.evaluate(x, (net + 2) * std + center)
+    assert (scores["loss"], scores["error"]) == pytest.approx((4, 2 * np.mean(std)), rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("layers", "channels", "has_statistics"),
+    [
+        (lambda k: [k.Flatten(), k.Dense(3)], 3, True),
+        (lambda k: [k.Conv1D(3, 3)], 3, False),
+        (lambda k: [k.Flatten(), k.Dense(2)], 1, True),
+    ],
+)
+def test_a_forecaster_predicts_the_change_from_the_last_row(tmp_path, layers, channels, has_statistics):
+    x = X[:, :channels].reshape(16, 4, channels)
+    model = compiled(layers, shape=x.shape[1:])
+    run = fleetfed.build(model, task="forecast", standardize=fleetfed.statistics([x]) if has_statistics else None)
+    assert run.card.output.forecasts
+    std = x.std(axis=(0, 1)) if has_statistics else 1
+    net = np.asarray(model((x - x[:, -1:]) / std))
+    check_all_forms(tmp_path, run, model, x, net=net, std=std, center=x[:, -1] if net.ndim == 2 else x[:, -1:])
+
+
+@pytest.mark.parametrize("rescales", [False, True])
+def test_a_regression_learns_standardized_targets_and_returns_raw_ones(tmp_path, rescales):
+    x, y = (STANDARD.astype(np.float32) * 100 if rescales else X), X[:, :2]
+    model = compiled(lambda k: [k.Rescaling(0.01), k.Dense(2)] if rescales else [k.Dense(2)])
+    run = fleetfed.build(model, standardize=fleetfed.statistics([(x, y)]))
+    net = np.asarray(model(x if rescales else STANDARD))
+    check_all_forms(tmp_path, run, model, x, net=net, std=y.std(axis=0), center=y.mean(axis=0))
+
+
+@pytest.mark.parametrize(
+    ("layers", "problem"),
+    [
+        (lambda k: [k.Flatten(), k.Dense(2)], "must return rows"),
+        (lambda k: [k.Flatten(), k.Dense(3, "relu")], "negative values"),
+        (lambda k: [k.Rescaling(0.001), k.Flatten(), k.Dense(3)], "already rescales"),
+    ],
+)
+def test_a_model_that_cannot_forecast_is_rejected(layers, problem):
+    with pytest.raises(ConfigError, match=problem):
+        fleetfed.build(compiled(layers, shape=(4, 3)), task="forecast")

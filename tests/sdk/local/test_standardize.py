@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from fleetfed_testing.deployed import imported, perceptron
 
 from fleetfed.models import zoo
 from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local.standardize import needed
 from fleetfed.shared.model.card import Scaling
+from fleetfed.shared.model.table import write_weights
 
 
 @pytest.mark.parametrize(
@@ -29,3 +31,15 @@ def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling,
     card = replace(card, inputs=(replace(card.inputs[0], scaling=scaling),))
     devices = [Examples(np.full((4, 8, 8, 1), value), np.zeros(4))] * 2
     assert (needed(card, devices) is not None) == expected
+
+
+@pytest.mark.parametrize(
+    ("mean", "is_trained", "expected"), [(1013, False, True), (1013, True, False), (1, False, False)]
+)
+def test_large_targets_are_scaled_unless_the_model_has_learned_them(mean, is_trained, expected):
+    built = imported(perceptron(3, 1), task="regression")
+    file = bytearray(built.data)
+    write_weights(file, built.card.table, np.full(4, mean * is_trained, np.float32))
+    devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2
+    found = needed(built.card, devices, bytes(file))
+    assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
