@@ -25,6 +25,7 @@ from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
 from fleetfed.sdk.simulation.server import SimulatedServer
+from fleetfed.sdk.simulation.units import unit_notes
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
 from fleetfed.shared.aggregate.lanes import Words
@@ -66,6 +67,8 @@ class SimulatedRounds:
     scaffold: bool
     pace: Pace | None
     _warned: set[str] = field(default_factory=set)
+    _magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    _in_other_units: set[str] = field(default_factory=set)
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
@@ -74,6 +77,7 @@ class SimulatedRounds:
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen, by_site=gateways_add_noise(ring) or config.aggregation.minimum_cohort > 1)
         self._warn(results)
+        self._warn_of_units(results)
         reports = {name: words for each in results for name, words in each.reports.items()}
         site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
         # The contributors of a replayed round have passed the norm check already.
@@ -133,6 +137,14 @@ class SimulatedRounds:
                 self._warned.add(device)
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
+    def _warn_of_units(self, results: Sequence[TaskResult]) -> None:
+        for each in results:
+            self._magnitudes |= each.magnitudes
+        for device, note in sorted(unit_notes(self._magnitudes).items()):
+            if device not in self._in_other_units:
+                self._in_other_units.add(device)
+                warnings.warn(f"data of {device}: {note}", stacklevel=5)
+
     def _invite(self, signed: SignedPlan) -> set[str]:
         """Return the devices that their sites invite. Like the coordinator, draw again if there are none."""
         plan, drawn = with_masks(signed.plan, self.config, seal_key=b""), signed.hash
@@ -173,7 +185,8 @@ class SimulatedRounds:
                 correction = (
                     self.server.run.variates.correction(device.id, plan.train.dimension) if self.scaffold else None
                 )
-                chosen.append(replace(device, pace=pace, correction=correction))
+                is_new = device.id not in self._magnitudes
+                chosen.append(replace(device, pace=pace, correction=correction, is_new=is_new))
         return chosen, missing
 
     def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice], *, by_site: bool) -> list[TaskResult]:

@@ -33,6 +33,7 @@ from fleetfed.device.training.trainer import (
 from fleetfed.device.update import TrainingJob, make_update, seed_of
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.scaffold import own_variate
+from fleetfed.sdk.simulation.units import magnitudes
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
@@ -59,6 +60,7 @@ class SimulatedDevice:
     Attributes:
         pace: seconds per batch in this round, or 0 for instant.
         correction: this round's `TrainingTask.correction`.
+        is_new: whether this is its first round.
     """
 
     id: str
@@ -66,6 +68,7 @@ class SimulatedDevice:
     labels: Mapping[str, str]
     pace: float = 0.0
     correction: Floats | None = None
+    is_new: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +105,7 @@ class TaskResult:
         variates: the new control variate of each device in the sum that had a correction.
         reports: the meta words of each device in the sum that has a `SITE` label.
         notes: a remark on the data of each device that has one.
+        magnitudes: the `magnitudes` of each new device's data.
     """
 
     words: bytes = b""
@@ -112,6 +116,7 @@ class TaskResult:
     variates: dict[str, Floats] = field(default_factory=dict)
     reports: dict[str, Words] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
+    magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
@@ -122,7 +127,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
         workspace = _Workspace(work, Path(directory))
         for device in devices:
             try:
-                update, variate = workspace.train(device, partial(result.notes.__setitem__, device.id))
+                update, variate = workspace.train(device, result)
             except TrainingDeclinedError as error:
                 result.declined[device.id] = str(error.reason)
             except NonFiniteDeltaError:
@@ -169,8 +174,9 @@ class _Workspace:
         self._file = directory / f"model{work.card.suffix}"
         self._file.write_bytes(work.model)
 
-    def train(self, device: SimulatedDevice, on_note: Callable[[str], object]) -> tuple[PreparedUpdate, Floats | None]:
-        """Return a device's update, and its new control variate if it has a correction."""
+    def train(self, device: SimulatedDevice, result: TaskResult) -> tuple[PreparedUpdate, Floats | None]:
+        """Return a device's update, and its new control variate if it has one. Describe its data in ``result``."""
+        on_note = partial(result.notes.__setitem__, device.id)
         work, data = self._work, TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
         trainer: Trainer = TfliteTrainer(self._config, data=data, open_model=self._reset_model, module=work.module)
         if work.trainer is not None:
@@ -183,7 +189,13 @@ class _Workspace:
             labels=device.labels,
         )
         simulated = _SimulatedTrainer(trainer, device)
-        return make_update(simulated, job, lambda: False), simulated.variate
+        try:
+            return make_update(simulated, job, lambda: False), simulated.variate
+        finally:
+            # A wrong unit may be why the training failed.
+            if device.is_new:
+                parts = data.at_hand(work.card) if work.trainer is None else None
+                result.magnitudes[device.id] = magnitudes(work.card, parts[0]) if parts else ()
 
     @cached_property
     def _opened(self) -> tuple[Model, Floats]:

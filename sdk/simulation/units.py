@@ -1,0 +1,50 @@
+"""Notice a simulated device that measures in another unit. A real coordinator never sees one device's values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.table import FLOAT32
+from fleetfed.shared.wire.analytics import MAX_CHANNELS
+
+_SAMPLED: Final = 64
+_FEWEST_DEVICES: Final = 4
+_DIFFERENT: Final = 2.5
+_SIMILAR: Final = 1.5
+"""A device stands out if it differs from the median by the first factor, and no other by the second."""
+
+
+def magnitudes(card: ModelCard, data: Dataset) -> tuple[float, ...]:
+    """Return the size of each feature's larger values. It is empty unless there are enough rows or windows."""
+    if [each.dtype for each in card.inputs] != [FLOAT32] or card.scales_on_device or len(data) < _SAMPLED:
+        return ()
+    features = card.input_shape[-1]
+    if len(card.input_shape) > 2 or features > MAX_CHANNELS:
+        return ()
+    x = data.batch(np.linspace(0, len(data) - 1, _SAMPLED, dtype=np.intp))[0]
+    return tuple(np.quantile(np.abs(x).reshape(-1, features), 0.9, axis=0).tolist())
+
+
+def unit_notes(by_device: Mapping[str, tuple[float, ...]]) -> dict[str, str]:
+    """Return a note for each device whose `magnitudes` stand out in a feature on which all others agree."""
+    names = [name for name, each in by_device.items() if each]
+    if len(names) < _FEWEST_DEVICES:
+        return {}
+    notes = {}
+    for feature, sizes in enumerate(np.array([by_device[name] for name in names]).T):
+        if not sizes.all():
+            continue
+        usual = np.median(sizes)
+        factors = np.maximum(sizes / usual, usual / sizes)
+        second, odd = np.argsort(factors)[-2:]
+        if factors[odd] > _DIFFERENT and factors[second] < _SIMILAR:
+            notes[names[odd]] = (
+                f"feature {feature} has values around {sizes[odd]:.3g}, but around {usual:.3g} on the other devices. "
+                "Check that all devices use the same unit"
+            )
+    return notes
