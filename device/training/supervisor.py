@@ -8,6 +8,7 @@ The process starts when there is work, and ends after `IDLE_SECONDS` without any
 3. Its work was cancelled five times ``run.hang_seconds`` ago, and has not stopped.
 
 Progress is a call of a `Signals` function, a batch of a data function, or a block of a data file.
+Time in which the device itself was frozen, as in a paused container or virtual machine, does not count.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ IDLE_SECONDS = 60.0
 CANCEL_SECONDS = 20.0
 """Least time without progress after which cancelled work counts as hung."""
 _POLL: Final = 0.05
+_FROZEN: Final = 5.0
+"""Seconds between two polls that show that the device itself did not run."""
 _COMMAND: Final = "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
 _NUMPY_NAMES: Final = frozenset({"_frombuffer", "_reconstruct", "dtype", "ndarray", "scalar"})
 _RESULT_NAMES: Final = frozenset(
@@ -290,16 +293,25 @@ def run_on(trainer: AnyTrainer, work: Work[_T], signals: Signals) -> _T:
 
 
 class _Watch:
-    """Applies the three rules for a hang to one piece of work. Times are seconds of ``time.monotonic``."""
+    """Applies the three rules for a hang to one piece of work. Times are seconds in which the device ran."""
 
     def __init__(self, limit: float, limit_after_cancel: float) -> None:
         self._limit = limit
         self._limit_after_cancel = limit_after_cancel
-        self._progressed = self._active = self._wanted = self._heard = time.monotonic()
+        self._progressed = self._active = self._wanted = self._heard = self._polled = time.monotonic()
+        self._frozen = 0.0
         self.longest_pause = 0.0
 
-    def on_heartbeat(self, before: Heartbeat, after: Heartbeat) -> None:
+    def _now(self) -> float:
         now = time.monotonic()
+        gap, self._polled = now - self._polled, now
+        if gap > _FROZEN:
+            _log.warning("the device was frozen or overloaded for %.0f s during its work", gap)
+            self._frozen += gap
+        return now - self._frozen
+
+    def on_heartbeat(self, before: Heartbeat, after: Heartbeat) -> None:
+        now = self._now()
         self.longest_pause = max(self.longest_pause, now - self._progressed)
         if after.steps != before.steps:
             self._progressed = self._active = now
@@ -310,7 +322,7 @@ class _Watch:
 
     def find_hang(self, *, cancelled: bool) -> str:
         """Return what shows that the work hangs; empty if nothing does."""
-        now = time.monotonic()
+        now = self._now()
         if not cancelled:
             self._wanted = now
         if now - self._active > self._limit or (cancelled and now - self._progressed > self._limit_after_cancel):

@@ -152,6 +152,17 @@ def test_hang_detection_distinguishes_slow_progress_from_a_hang(
     assert now == (killed_after or 3999)
 
 
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_a_frozen_device_does_not_blame_its_trainer(cancelled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0
+    monkeypatch.setattr(supervisor, "time", type("Clock", (), {"monotonic": lambda: now}))
+    watch = _Watch(120, 20)
+    for now in range(135, 400):  # noqa: B007 - the clock reads it
+        if watch.find_hang(cancelled=cancelled):
+            break
+    assert now == 135 + (21 if cancelled else 121)
+
+
 def start(site: Site) -> None:
     site.thread(text=SETTINGS, trainer=TrainerProcess(config.load(site.settings(SETTINGS)), site.directory))
     site.publish_model()
