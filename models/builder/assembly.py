@@ -112,10 +112,11 @@ def assemble(
         x: examples on which a packed file is compared with the exact one; None for random ones.
 
     Raises:
-        ConfigError: packing changes the output too much.
+        ConfigError: devices could not read the card, or packing changes the output too much.
     """
     from fleetfed.models.builder.frozen import store
 
+    card.check_readable()
     exact = _with_weights(data, card, weights)
     if frozen == "float32":
         return exact

@@ -91,7 +91,7 @@ def build_from_tensors(
             signatures=(),
             **file_fields(data, slots),
         )
-        # What a peer would reject is rejected here, too.
+        card.check_readable()
         return data, ModelCard.decode(card.encode())
     except RemoteProtocolError as error:
         raise ConfigError(f"model {name}: {error}") from error

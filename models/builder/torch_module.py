@@ -15,7 +15,7 @@ from torch import nn
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.tokens import IGNORED, MASK, repeats_tokens, token_input
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import FLOAT32, INT32
@@ -76,10 +76,8 @@ def build_from_module(
     )
     outputs = (replace(output, class_names=names),)
     card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=pinned)
-    try:
-        return file, ModelCard.decode(card.encode())
-    except RemoteProtocolError as error:
-        raise ConfigError(f"model {card.name}: {error}") from error
+    card.check_readable()
+    return file, ModelCard.decode(card.encode())
 
 
 def _read_tensors(module: Any, *, without: Collection[str]) -> tuple[dict[str, Array], dict[str, str]]:

@@ -490,6 +490,27 @@ class ModelCard:
             return "a model of channels must be an autoencoder or a classifier, or have a `horizon`"
         return self.series.find_problem()
 
+    def check_readable(self) -> None:
+        """Reject a new card that devices would reject.
+
+        Raises:
+            ConfigError: it is too large or invalid.
+        """
+        encoded = self.encode()
+        if len(encoded) > limits.MAX_MANIFEST:
+            names = len("".join(self.class_names).encode())
+            remedy = "Use fewer tensors, or shorten their names"
+            if names:
+                remedy = f"Its class names take {names:,} bytes. Shorten them, or omit them and use class indices"
+            raise ConfigError(
+                f"model {self.name}: the card has {len(encoded):,} bytes, but the limit is {limits.MAX_MANIFEST:,}. "
+                f"{remedy}"
+            )
+        try:
+            self.decode(encoded)
+        except RemoteProtocolError as error:
+            raise ConfigError(f"model {self.name}: {error}") from error
+
     def check_file(self, data: bytes | bytearray | memoryview) -> None:
         """Reject a model file that differs from this card's in more than its weights.
 

@@ -7,11 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.deployed import imported, perceptron
+from fleetfed_testing.small_models import with_output
 
 import fleetfed
 from fleetfed.cli import model as model_commands
+from fleetfed.models.builder.assembly import assemble
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.table import read_weights
 
 
 def test_seed_determines_the_initial_weights_of_a_built_in_model() -> None:
@@ -48,3 +52,11 @@ def test_other_framework_file_error_names_its_converter_and_guide(name: str, con
     (tmp_path / name).touch()
     with pytest.raises(ConfigError, match=f"{converter}.*docs/how-to/convert.md"):
         as_run(tmp_path / name)
+
+
+def test_class_names_that_do_not_fit_into_a_card_are_rejected() -> None:
+    names = [f"part {number}".ljust(100, "x") for number in range(2000)]
+    built = imported(perceptron(2, 2000), task="classification")
+    weights = read_weights(built.data, built.card.table)
+    with pytest.raises(ConfigError, match="class names take 200,000 bytes"):
+        assemble(built.data, with_output(built.card, class_names=tuple(names)), weights, "float32")
