@@ -11,6 +11,7 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.shared.aggregate.absurd import without_absurd
 from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
@@ -72,7 +73,7 @@ class TrainingData:
             self._parts, self._problem, self._origin = None, None, origin
             self._features.reset()
             try:
-                whole = dataset.load(config, card, arrays=self._arrays)
+                whole = without_absurd(dataset.load(config, card, arrays=self._arrays), card)
             except ConfigError as error:
                 # The problem is kept, so that a bad file is not read again and again. It is kept as text, because the
                 # traceback would keep the arrays in memory.

@@ -17,7 +17,7 @@ Digits have 46 bits, like every meta word. A sum is in units of 2**-32, plus 2**
 are in units of 2**-64. The arithmetic stays in integers, because floats would lose a small variance next to a large
 mean.
 
-An absurd value, such as a sensor's error code, counts as missing; see `_plausible_range`.
+An absurd value, such as a sensor's error code, counts as missing; see `plausible_range`.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
     return counts
 
 
-def _plausible_range(values: NDArray[Any]) -> tuple[float, float]:
+def plausible_range(values: NDArray[Any]) -> tuple[float, float]:
     """Return the limits beyond which a value of one feature is absurd. The values have shape (n, ...).
 
     The usual range omits at most three distinct values at each end, and only rare ones. So it keeps the many different
@@ -179,7 +179,7 @@ def _measure(values: NDArray[Any], scale: float, edges: Floats) -> tuple[list[in
     count = total = squares = 0
     histogram = np.zeros(len(edges) - 1, dtype=np.int64)
     # Bytes cannot be absurd, and the bright pixels of a dark image are not errors.
-    low, high = (-math.inf, math.inf) if values.dtype == np.uint8 else _plausible_range(values)
+    low, high = (-math.inf, math.inf) if values.dtype == np.uint8 else plausible_range(values)
     for block in blocks(values):
         found = block[np.isfinite(block)].astype(np.float64)
         found = found[(low <= found) & (found <= high)] * scale

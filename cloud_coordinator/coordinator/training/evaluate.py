@@ -11,6 +11,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
+from fleetfed.shared.aggregate.absurd import without_absurd
 from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
@@ -131,7 +132,7 @@ class Evaluator:
         if isinstance(self._arrays, Dataset):
             return self._arrays
         try:
-            data = dataset.load(self._config, card, arrays=self._arrays)
+            data = without_absurd(dataset.load(self._config, card, arrays=self._arrays), card)
         except DataError as error:
             raise DataError(error.problem, f"validation data: {error}") from error
         for note in data.notes:
