@@ -68,6 +68,7 @@ plugins:
 nav:
   - Home: index.md
   - Tutorials:
+      - tutorials/sensors.md
       - tutorials/simulate.md
       - tutorials/local-fleet.md
       - tutorials/your-model.md
@@ -93,6 +94,7 @@ nav:
           - how-to/models.md
           - how-to/tflite.md
           - how-to/convert.md
+          - how-to/sensors.md
           - how-to/data.md
           - how-to/statistics.md
           - how-to/forecasts.md

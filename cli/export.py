@@ -27,6 +27,7 @@ class _Facts(TypedDict, total=False):
     version: int
     name: str
     note: str
+    input: str
     card: Path
     bytes: int
     patch: Path
@@ -104,6 +105,8 @@ def export(
     TFLite Micro. With --into, the result has the original file's operators and input and output scales, so
     applications and firmware need no change.
     """
+    from fleetfed.shared.model.card import ModelCard
+
     if int8 + bool(source) + trainable + bool(after) + bool(into) > 1:
         raise click.UsageError("--int8, --keras, --into, --trainable and --after are mutually exclusive")
     if bool(file) + bool(version) + latest > 1:
@@ -123,6 +126,8 @@ def export(
     else:
         written = _write_into(into, trained, encoded, out, data)
     facts = {"file": out, **facts, **written}
+    if ModelCard.decode(encoded).scales_on_device:
+        facts["input"] = "standardized values, (x - mean) / std. Each device has its mean and std in release/model.json"
     if as_json:
         output.print_json(facts)
         return

@@ -160,8 +160,10 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 )
 @click.option(
     "--standardize",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Output of `fleetfed data describe --json`. The model then standardizes its input and numeric targets.",
+    type=click.Path(path_type=Path),
+    metavar="FILE|device",
+    help="Output of `fleetfed data describe --json`. The model then standardizes its input and numeric targets. "
+    "For an anomaly detector, pass `device`: each device then uses its own statistics.",
 )
 @click.option("--input-unit", default="", help="Unit of the inputs, such as g. For display only.")
 @click.option(
@@ -174,11 +176,14 @@ def build(
     """Build a trainable .tflite file and its model card.
 
     SOURCE is an ordinary .tflite file, a .keras or .h5 file, file.py:function, module:function, or the name of a
-    built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist). Only Keras models need TensorFlow.
+    built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist). It may also be a .toml file that describes sensor
+    channels (docs/how-to/sensors.md). Only Keras models need TensorFlow.
 
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
     from fleetfed.models import tflite_source, zoo
+    from fleetfed.models.builder.assembly import ON_DEVICE, scaled_on_device
+    from fleetfed.models.sensors import description
 
     def tell(line: str) -> None:
         if not as_json:
@@ -186,10 +191,17 @@ def build(
 
     options["columns"] = [each.strip() for each in options["columns"].split(",") if options["columns"]]
     given = {name: value for name, value in options.items() if value}
+    is_on_device = given.get("standardize") == Path(ON_DEVICE)
+    if is_on_device:
+        del given["standardize"]
     if source in zoo.NAMES:
         if given or data:
             raise click.UsageError(f"{source} is a built-in model and accepts only --out, --seed and --json")
         built = zoo.load(source, seed)
+    elif description.is_description(source):
+        built = _build_description(source, given, seed)
+        if tflite_source.is_ordinary(out / f"{built.card.name}.tflite"):
+            raise ConfigError(f"the result would overwrite {out / built.card.name}.tflite. Choose a different --out")
     elif tflite_source.is_tflite(source):
         built = tflite_source.build(Path(source), y=_read_targets(data, targets), **given)
         _protect_original(Path(source), out, built)
@@ -201,6 +213,10 @@ def build(
 
         tell(f"Building {source}; TensorFlow takes a while to start …")
         built = builder.build_from_source(source, y=_read_targets(data, targets), tell=tell, **given)
+    if is_on_device:
+        built = scaled_on_device(built)
+    elif built.card.is_detector and built.card.inputs[0].std:
+        tell("Note: the fleet's statistics hide faults if machines differ. For a detector, use --standardize device")
     model_file, card, notes = built.save(out), built.card, built.notes
     card_file = model_file.with_suffix(".card")
     facts: dict[str, object] = {
@@ -218,11 +234,19 @@ def build(
         output.print_json(facts | ({"notes": notes} if notes else {}))
     else:
         output.pairs(facts)
-        if not card.inputs[0].range:
+        if not (card.inputs[0].range or card.series or card.scales_on_device):
             click.echo(
                 "Devices cannot detect wrongly scaled data for this model. Set --input-range to enable the check.",
                 err=True,
             )
+
+
+def _build_description(source: str, given: dict[str, Any], seed: int = 0) -> BuiltModel:
+    from fleetfed.models.sensors import description
+
+    if given:
+        raise click.UsageError(f"{source} describes the whole model, and accepts only --out, --seed and --json")
+    return description.build(Path(source), seed)
 
 
 def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
@@ -279,7 +303,10 @@ def check(source: str, data: Path | None, targets: Path | None, as_json: bool, *
 
 def _diagnose(source: str, given: dict[str, Any], y: object) -> Findings:
     from fleetfed.models import builder, tflite_source
+    from fleetfed.models.sensors import description
 
+    if description.is_description(source):
+        return builder.findings_of(_build_description(source, given))
     if not tflite_source.is_tflite(source):
         _require_keras(source, given, purpose="checking a model")
         return builder.diagnose(source, y=y, **given)

@@ -1,4 +1,4 @@
-"""Let commands that expect a model with a card take an ordinary .tflite file too."""
+"""Let commands that expect a model with a card take an ordinary .tflite file or a description of channels too."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _Source = TypeVar("_Source", bound=str | Path | None)
 
 @contextmanager
 def imported(source: _Source, targets: Callable[[], Any] = lambda: None) -> Iterator[_Source | Path]:
-    """Import an ordinary .tflite, print the notes, and yield the path of the result. Yield any other source as it is.
+    """Build an ordinary .tflite or a description, and yield the path of the result. Yield any other source as it is.
 
     Args:
         source: a model as the user has named it.
@@ -26,14 +26,18 @@ def imported(source: _Source, targets: Callable[[], Any] = lambda: None) -> Iter
     """
     from fleetfed.models import tflite_source
     from fleetfed.models.formats import reject_other_formats
+    from fleetfed.models.sensors import description
 
     if source is not None:
         reject_other_formats(str(source))
-    if source is None or not tflite_source.is_ordinary(source):
+    if source is not None and description.is_description(source):
+        built = description.build(Path(source))
+    elif source is not None and tflite_source.is_ordinary(source):
+        click.echo(f"{source} has no card, so it is imported. For options, run `fleetfed model build` first.", err=True)
+        built = tflite_source.build(Path(source), y=targets())
+    else:
         yield source
         return
-    click.echo(f"{source} has no card, so it is imported. For options, run `fleetfed model build` first.", err=True)
-    built = tflite_source.build(Path(source), y=targets())
     for note in built.notes:
         click.echo(f"Note: {note}", err=True)
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:

@@ -68,8 +68,8 @@ def quickstart(
 ) -> int:
     """Train your own model on your own data in a local fleet.
 
-    MODEL is an ordinary .tflite file or one from `fleetfed model build`, a .keras file, file.py:function, or the name
-    of a built-in model.
+    MODEL is an ordinary .tflite file or one from `fleetfed model build`, a .keras file, file.py:function, the name of
+    a built-in model, or a .toml file that describes sensor channels. DATA may then hold a log for each device.
 
     DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.

@@ -48,7 +48,9 @@ hub_options = combined(
 )
 coordinator_options = combined(
     click.option(
-        "--model", required=True, help="First model: a .keras or .tflite file, or a built-in one like digits."
+        "--model",
+        required=True,
+        help="First model: a .keras or .tflite file, a .toml file with channels, or a built-in one like digits.",
     ),
     click.option("--validation", type=FILE, help="Examples on which the coordinator evaluates every version."),
 )

@@ -73,8 +73,9 @@ def simulate(
 ) -> None:
     """Train MODEL on DATA in a simulated fleet, in a single process.
 
-    MODEL is the name of a built-in model, a .keras file or a .tflite file. DATA is `digits`, a file, or a directory
-    with one file or subdirectory per device. Part of the data is used as the validation set.
+    MODEL is the name of a built-in model, a .keras file, a .tflite file, or a .toml file that describes channels. DATA
+    is `digits`, a file, or a directory with one file, log or subdirectory per device. Part of the data is used as the
+    validation set, except of logs and for detectors.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
@@ -104,7 +105,7 @@ def simulate(
     )
     arguments: dict[str, Any] = {
         "rounds": rounds,
-        "validation": validation,
+        "validation": validation if len(partition.validation) else None,
         "checkpoint": checkpoint,
         "seed": seed,
         "progress": not as_json,

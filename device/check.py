@@ -1,4 +1,4 @@
-"""The command ``fleetfed-device check``: test everything that a round needs, without connecting to the broker."""
+"""The command ``fleetfed-device check``: test everything that a round needs, without connecting to the fleet."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from fleetfed.device import trial
 from fleetfed.device.config import DeviceConfig, ReadyConfig
 from fleetfed.device.participation.readiness import Conditions
 from fleetfed.device.reporting.status import privacy, privacy_line
+from fleetfed.device.sensors.listen import listen_to_sensors
+from fleetfed.device.sensors.supervisor import Setup
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.device.storage.store import DeviceStore
@@ -23,17 +25,20 @@ from fleetfed.device.training.personal import personal_tensors
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedError
 from fleetfed.shared.clock import format_time, unix_ms
-from fleetfed.shared.errors import ConfigError, DirectoryInUseError, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.metric import Score
 
 
-def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = None) -> Iterator[str]:
+def check(
+    config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = None, listen: float = 0.0
+) -> Iterator[str]:
     """Test everything that a round needs; yield a line for each part that works.
 
-    For a named task, pass its ``config``, its ``identity`` and the device's ``ledger``.
+    For a named task, pass its ``config``, its ``identity`` and the device's ``ledger``. ``listen`` is the number of
+    seconds to listen to the sensors' topics.
 
     Raises:
         ConfigError: a part does not work. The message gives the fix.
@@ -65,6 +70,10 @@ def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = N
         with closing(store):
             yield from _describe_state(config, store, certificate.fleet)
     with trial.scratch_settings(config) as own, trial.latest_model(config) as latest:
+        if config.data.listens:
+            topics = Setup.of(config.data, config.state, device=certificate.id, task=identity.task).topics
+            yield f"results    {topics.prefix}/#"
+        yield from _listen(config, latest[1] if latest else None, listen)
         trainer = make_trainer(own)
         if latest is None:
             if isinstance(trainer, TfliteTrainer):
@@ -75,6 +84,11 @@ def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = N
         yield from _test_training(config, trainer, card, file, f"version {version}")
 
 
+def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float) -> Iterator[str]:
+    if config.data.sensors is not None and config.data.listens and seconds:
+        yield from listen_to_sensors(config.data.sensors, card, seconds)
+
+
 def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Iterator[str]:
     own, others = store.spending(fleet), store.ledger.in_other_tasks(fleet, store.task)
     yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
@@ -83,12 +97,13 @@ def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Ite
     yield f"release    {which} for applications in {config.state / 'release'}"
 
 
-def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
+def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Iterator[str]:
     """Compare the data with a model file, before there is an identity, a state directory or a connection.
 
     Args:
         config: the device's configuration.
         path: the model file with its card next to it, or only the card.
+        listen: as for `check`.
 
     Raises:
         ConfigError: the files cannot be read, or the data does not fit. The message gives the fix.
@@ -103,6 +118,7 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
         ) from error
     except RemoteProtocolError as error:
         raise ConfigError(f"{card_file} is not a valid model card: {error}") from error
+    yield from _listen(config, card, listen)
     model_file = path.with_suffix(card.suffix)
     with trial.scratch_settings(config) as own:
         trainer = make_trainer(own)
@@ -116,7 +132,13 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
 def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
     """Read the data, train one step and describe the update; yield a line for each."""
     yield f"model      {card.name} {which}, {card.parameters} parameters, {card.file_bytes} bytes"
-    yield f"data       {trainer.prepare(card)}"
+    try:
+        yield f"data       {trainer.prepare(card)}"
+    except DataError as error:
+        if not config.data.listens or error.problem is not DataProblem.MISSING:
+            raise
+        yield f"data       {error}"
+        return
     if config.personal is not None:
         yield f"personal   {', '.join(personal_tensors(card, config.personal))}"
     try:
@@ -132,7 +154,9 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
 
 def _without_model(config: DeviceConfig) -> str:
     none = "model      none yet; the device downloads it when it connects (use --model FILE to check the data now)"
-    return f"data       {TrainingData(config.data).describe(None)}\n{none}" if config.reads_data else none
+    if not config.reads_data or config.data.sensors is not None:
+        return none
+    return f"data       {TrainingData(config.data).describe(None)}\n{none}"
 
 
 def _describe_update(trained: Trained, card: ModelCard) -> str:

@@ -115,6 +115,9 @@ def _parser() -> argparse.ArgumentParser:
         "check the configuration, identity and data, and train one test step",
         "example: fleetfed-device check --config device.toml --model digits.tflite",
     )
+    check.add_argument(
+        "--listen", type=float, default=10.0, metavar="SECONDS", help="time to listen to sensor topics (default: 10)"
+    )
     only = check.add_mutually_exclusive_group()
     only.add_argument(
         "--json",
@@ -268,10 +271,10 @@ def _check(options: argparse.Namespace) -> int:
 
     for name, task in _each_task(config, options, only_one=options.model is not None):
         if options.model:
-            lines = check_model(task, options.model)
+            lines = check_model(task, options.model, listen=options.listen)
         else:
             ledger = Ledger(config.state / "ledger", disk=DISK) if name else None
-            lines = check(task, replace(_load_identity(config), task=name), ledger=ledger)
+            lines = check(task, replace(_load_identity(config), task=name), ledger=ledger, listen=options.listen)
         for text in lines:
             console.print_lines(*text.split("\n"))
     return 0

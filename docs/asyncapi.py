@@ -9,6 +9,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Annotated, Any
 
+from fleetfed.device.sensors.messages import SensorLabel, SensorResult, SensorStatus, SensorTopics
 from fleetfed.shared.control.json_messages import JsonAnswer, JsonCommand, JsonEvent, JsonRequest
 from fleetfed.shared.control.replies import RoundStatus
 from fleetfed.shared.schema import OTHER_KEYS, Length, Range
@@ -27,6 +28,8 @@ _PARAMETERS = {
     "fleet": "The fleet's name.",
     "task": "The task's name, or `default`.",
     "login": "The id of an operator or a viewer.",
+    "results": "A device's setting `data.sensors.results`. These topics are on its sensors' broker.",
+    "machine": "The machine's name. The level is omitted if the channels' topics have no wildcard.",
 }
 _TOPICS = SiteTopics("fleet", CLOUD_SITE)
 _CHANNELS = {
@@ -34,6 +37,9 @@ _CHANNELS = {
     "event": (_TOPICS.json("task", JsonTopic.EVENT), JsonEvent),
     "request": (_TOPICS.up(MemberKind.OPERATOR, "login", Verb.JSON_REQUEST), JsonRequest),
     "answer": (_TOPICS.down(MemberKind.OPERATOR, "login", Verb.JSON_RESPONSE), JsonAnswer),
+    "sensorResult": (SensorTopics("results").result("machine"), SensorResult),
+    "sensorLabel": (SensorTopics("results").label("machine"), SensorLabel),
+    "sensorStatus": (SensorTopics("results").status, SensorStatus),
 }
 
 
@@ -76,7 +82,7 @@ class _Schemas:
 
 
 def document(notes: Callable[[type], dict[str, str]]) -> Json:
-    """Return the coordinator's AsyncAPI document. ``notes`` returns the descriptions of a dataclass's fields."""
+    """Return the AsyncAPI document. ``notes`` returns the descriptions of a dataclass's fields."""
     schemas, channels = _Schemas(notes), {}
     for name, (topic, kind) in _CHANNELS.items():
         levels = topic.split("/")
@@ -93,15 +99,19 @@ def document(notes: Callable[[type], dict[str, str]]) -> Json:
     return {
         "asyncapi": "3.0.0",
         "info": {
-            "title": "FleetFed coordinator",
+            "title": "FleetFed",
             "version": str(FORMAT),
-            "description": "Round control in JSON, for MQTT 3.1.1 and 5. A `topic_prefix` precedes every address.",
+            "description": "The coordinator's round control and the devices' results in JSON, for MQTT 3.1.1 and 5. "
+            "A `topic_prefix` precedes the coordinator's addresses.",
         },
         "defaultContentType": "application/json",
         "channels": channels,
         "operations": {
             "publishStatus": _operation("send", "status", retain=True),
             "publishEvent": _operation("send", "event"),
+            "publishSensorResult": _operation("send", "sensorResult", retain=True),
+            "publishSensorStatus": _operation("send", "sensorStatus", retain=True),
+            "takeSensorLabel": _operation("receive", "sensorLabel"),
             "answerRequest": _operation("receive", "request")
             | {
                 "description": "An MQTT 5 response topic must be the answer's address, optionally followed by `-NAME`.",

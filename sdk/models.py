@@ -5,11 +5,13 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, tflite_source, zoo
+from fleetfed.models.builder.assembly import ON_DEVICE, BuiltModel, scaled_on_device
 from fleetfed.models.formats import reject_other_formats
+from fleetfed.models.sensors import description
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
@@ -33,7 +35,7 @@ def build(
     input_range: tuple[float, float] | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
-    standardize: Statistics | None = None,
+    standardize: Statistics | Literal["device"] | None = None,
     examples: Any = None,
     last_layers: int = 0,
     classes: int = 0,
@@ -63,7 +65,8 @@ def build(
         input_unit: The unit of the inputs, for display.
         columns: The names of the table columns that hold the input, in order.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
-            A regression also learns standardized targets, and returns them in their own unit.
+            A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
+            pass ``"device"``: each device then uses its own statistics.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
             batch normalization.
         last_layers: For a .tflite: how many layers at the end learn. Defaults to all.
@@ -78,6 +81,12 @@ def build(
         ConfigError: The model cannot be built. The message lists every reason.
     """
     options = {key: value for key, value in locals().items() if key != "model"}
+    if isinstance(standardize, str):
+        if standardize != ON_DEVICE:
+            raise ConfigError(f"`standardize` must be statistics or {ON_DEVICE!r}, not {standardize!r}")
+        options["standardize"] = None
+        run = build(model, **options)
+        return Run(model=run.model, card=scaled_on_device(BuiltModel(data=run.model, card=run.card)).card)
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
     if isinstance(model, str | Path):
@@ -128,6 +137,10 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
     if isinstance(model, str | Path):
         source, path = str(model), Path(model)
         reject_other_formats(source)
+        if description.is_description(path):
+            described = description.build(path, seed)
+            _warn(described.notes)
+            return Run(model=described.data, card=described.card)
         if tflite_source.is_ordinary(path):
             return _import(path, y=targets_of(data))
         if path.suffix in (".tflite", ".safetensors"):

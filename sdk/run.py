@@ -49,6 +49,7 @@ from fleetfed.shared.wire.metric import (
 )
 
 if TYPE_CHECKING:
+    from fleetfed.device.training.anomaly import Anomaly
     from fleetfed.sdk.comparison.experiment import Experiment
     from fleetfed.sdk.comparison.scoring import Evaluate
 
@@ -225,6 +226,8 @@ class Run:
             ConfigError: The examples do not fit the model, or the run has only weights.
         """
         self._require_graph()
+        if self.card.scales_on_device:
+            raise ConfigError(f"model {self.card.name} needs a machine's own statistics. Use anomaly(x, normal=data)")
         if hasattr(x, "columns") and self.card.inputs[0].columns:
             x = x[list(self.card.inputs[0].columns)]
         parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
@@ -233,6 +236,27 @@ class Run:
         data = Dataset(arrays, np.empty((count, 0)), tuple(each.scale for each in taken.values()))
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
+
+    def anomaly(self, x: Any, *, normal: Data, margin: float = 1.5, holdout: float = 0.2, machine: str = "") -> Anomaly:
+        """Return what `CurrentModel.anomaly` returns on a device that has this model.
+
+        Args:
+            x: The examples to check, of shape (n, ...), in the data's units.
+            normal: That device's data, in any form that `simulate` takes. It gives the statistics and the threshold.
+            margin: The device's ``release.anomaly_margin``.
+            holdout: The fraction of its examples that is held out.
+            machine: The machine's name, if a log has several.
+
+        Raises:
+            ConfigError: The model is not an autoencoder, or the data does not fit it or is too short.
+        """
+        # The coordinator's image has `Run`, but not the device package.
+        from fleetfed.sdk.anomalies import find_anomalies
+
+        self._require_graph()
+        source = DataSource.of(normal, DataConfig(holdout=holdout), name="normal")
+        with Model(self.model, self.card, module=self.module) as model:
+            return find_anomalies(model, np.asarray(x, np.float32), source, margin=margin, machine=machine)
 
     def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
         """Return the loss and all metrics of the model, by name.

@@ -45,6 +45,7 @@ from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceState
+from fleetfed.device.sensors.supervisor import CalibrationDue, SensorProcess, Setup
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
@@ -86,6 +87,7 @@ _Item = (
     | ReleaseState
     | Readiness
     | CertificateRenewed
+    | CalibrationDue
     | None
 )
 """An item of the queue. None wakes the loop, so that it sees what is due or that it shall stop."""
@@ -212,6 +214,10 @@ class DeviceRuntime:
             readiness=self._readiness,
             process=process,
         )
+        self._sensors: SensorProcess | None = None
+        if config.data.listens:
+            setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
+            self._sensors = SensorProcess(setup, self._queue.put)
         self._systemd = Notifier()
         self._received = 0
         self._stopping = False
@@ -274,6 +280,8 @@ class DeviceRuntime:
             self._worker.close()
             self._session.close(goodbye)
             self._sender.online = False
+            if self._sensors is not None:
+                self._sensors.close()
             self._worker.join(timeout=10.0)
             self._store.close()
             self._reporter.write_status()
@@ -293,6 +301,8 @@ class DeviceRuntime:
             self._executor.on_readiness(readiness)
         self._announce_rest()
         make_thread(partial(caches.sweep, self._config, self._ended), name="sweep").start()
+        if self._sensors is not None:
+            self._sensors.start()
         self._session.start()
         self._check_certificate()
         self._shared.start()
@@ -343,6 +353,8 @@ class DeviceRuntime:
                 self._executor.on_readiness(item)
             case CertificateRenewed(identity):
                 self._on_renewed(identity)
+            case CalibrationDue():
+                self._applications.retry_soon(self._clock())
             case _:
                 assert_never(item)
         self._check_clock()
@@ -531,6 +543,8 @@ class DeviceRuntime:
         """Check whether the data fits the latest model, and whether there is another one for applications."""
         models = self._store.models
         self._worker.latest = (self._store.card(models[0]), self._store.model_path(models[0])) if models else None
+        if self._sensors is not None:
+            self._sensors.use(self._worker.latest[0] if self._worker.latest else None)
         if self._executor.machine.state is not DeviceState.TRAINING:
             self._worker.check_data()
         self._update_applications()
@@ -541,9 +555,11 @@ class DeviceRuntime:
 
     def _on_release_state(self, release: ReleaseState) -> None:
         """Report which version applications use, and why it is not the latest."""
+        # A calibration alone must cause no message: its time would show when a label or a machine was added.
+        if (release.version, release.held_back) != (self._status.release.version, self._status.release.held_back):
+            self._telemetry.report_soon()
         self._status.release = release
         self._status.mark_changed()
-        self._telemetry.report_soon()
         self._presence.held_back = release.held_back
 
     def _report_unknown_release(self) -> None:

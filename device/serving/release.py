@@ -10,11 +10,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,10 +21,10 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
+from fleetfed.device.serving import calibration
 from fleetfed.device.serving.directory import Released, ReleaseDirectory
 from fleetfed.device.serving.hook import ModelCommand
 from fleetfed.device.storage.records import HeldModel
-from fleetfed.device.training.anomaly import describe_threshold
 from fleetfed.device.training.child import UserCodeError
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.personal import Tuned
@@ -37,7 +36,7 @@ from fleetfed.device.training.supervisor import (
     run_on,
 )
 from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
-from fleetfed.device.training.work import Measure, Reconstruct, Tune
+from fleetfed.device.training.work import Calibrate, Measure, Tune
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import iterate_weights, map_file
@@ -49,8 +48,6 @@ _log = logging.getLogger(__name__)
 
 _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
-_ENOUGH: Final = 100
-"""Held-out examples from which on an anomaly threshold is final for its version."""
 _MAY_PASS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
 """Holdbacks that a broken runtime, a full disk or a missing permission can cause."""
 _TUNED: Final = "tuned"
@@ -106,10 +103,11 @@ class Releases:
         self._probes = probes or Probes()
         self._personal = personal
         self._tolerance = config.tolerance
-        self._quantile = config.anomaly_quantile
-        self.wants_examples = False
+        self._margin = config.anomaly_margin
         self.directory = ReleaseDirectory(directory, group=config.group)
         self.directory.discard_corrupt()
+        current = self.directory.current()
+        self.wants_examples = current is not None and "machines" in current.about
         self._trainer = trainer
         self._on_state = on_state
         command = config.command
@@ -158,7 +156,8 @@ class Releases:
                 is_rollback = decision.rolls_back(version)
                 scores = self._check(card, path, None if is_rollback else before, interrupted)
                 about = describe(model, card, scores) | {"decided": decision.decided}
-                before = self.directory.put(path, card.encode(), about | self._calibrate(card, path, interrupted))
+                about |= self._calibrate_new(card, path, before, interrupted)
+                before = self.directory.put(path, card.encode(), about)
             except InterruptedCheckError:
                 return False
             except (HeldBackError, OSError) as error:
@@ -168,7 +167,7 @@ class Releases:
                 # Without its file, this version was replaced by newer ones meanwhile; the next check is for them.
                 if path.exists():
                     self._hold_back(model, version, reason, detail)
-                return True
+                return self.recalibrate(interrupted)
             version = model.version
             _log.info("model version %d is released to applications: %s", version, before.model)
         done, personal = True, ""
@@ -181,44 +180,57 @@ class Releases:
         except (ConfigError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
             personal = f"not tuned: {error}"
             _log.warning("personal layers: %s", personal)
-        self.wants_examples = self._is_provisional(before.about)
+        self.wants_examples = calibration.is_provisional(before.about, self._margin)
         self._on_state(ReleaseState(version, personal=personal))
         self._run_command(before)
         self._settled = done and not (self._personal or personal or self._command or self.wants_examples)
         return done
 
-    def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
-        """Return the ``anomaly`` entry of ``model.json`` for an autoencoder, and nothing for any other model."""
-        # With a custom loss, the output may be something other than a reconstruction.
-        sizes = [math.prod(each.shape) for each in card.inputs]
-        if not (card.autoencoder and len(card.outputs) == 1 and sizes == [math.prod(card.output.shape)]):
-            return {}
-        errors: Scores | None = np.empty(0)
-        try:
-            if not self._is_failing:
-                errors = run_on(self._trainer, Reconstruct(card, model), Signals(interrupted))
-        except (ConfigError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
-            _log.warning("the anomaly threshold cannot be computed: %s", error)
-        return {} if errors is None else {"anomaly": describe_threshold(errors, self._quantile)}
+    def recalibrate(self, interrupted: Callable[[], bool]) -> bool:
+        """Renew a provisional calibration of the version in use; return False if that was interrupted."""
+        current = self.directory.current()
+        # Personal layers are tuned again only by `release`.
+        if current is not None and self.wants_examples and "fleet" not in current.about:
+            try:
+                self._run_command(self._recalibrate(current, ModelCard.decode(current.card.read_bytes()), interrupted))
+            except InterruptedCheckError:
+                return False
+        return True
 
-    def _is_provisional(self, about: Mapping[str, Any]) -> bool:
-        """Return whether a release needs an anomaly threshold, or one from more examples or for another quantile."""
-        known = about.get("anomaly")
-        if not known or known["quantile"] != self._quantile:
-            return "anomaly" in about
-        return bool(known["examples"] < _ENOUGH)
+    def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
+        """Return a model's calibration. If that fails, its entries are empty, so that it is tried again."""
+        unknown: dict[str, Any] = {}
+        if card.is_detector:
+            unknown["anomaly"] = None
+        if card.series is not None:
+            unknown["machines"] = {}
+        if not unknown or self._is_failing:
+            return unknown
+        try:
+            return run_on(self._trainer, Calibrate(card, model, self._margin), Signals(interrupted))
+        except (ConfigError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
+            _log.warning("the model cannot be calibrated on this device's data: %s", error)
+            return unknown
+
+    def _calibrate_new(
+        self, card: ModelCard, model: Path | bytes, before: Released | None, interrupted: Callable[[], bool]
+    ) -> dict[str, Any]:
+        found = self._calibrate(card, model, interrupted)
+        if before is None or not found or not _comparable(ModelCard.decode(before.card.read_bytes()), card):
+            return found
+        return calibration.for_new_version(before.about, found)
 
     def _recalibrate(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> Released:
-        """Replace a provisional threshold. It takes twice the examples, because applications see a new release."""
-        if not self._is_provisional(current.about):
-            return current
-        old, new = current.about["anomaly"], self._calibrate(card, current.fleet_model, interrupted).get("anomaly")
-        needed = min(2 * old["examples"], _ENOUGH) if old and old["quantile"] == self._quantile else 0
-        if new is None or new["examples"] < needed:
+        """Replace a provisional calibration by a better one."""
+        if card.series is None and not calibration.is_provisional(current.about, self._margin):
             return current
         about = _describe_untuned(current.about) if "fleet" in current.about else current.about
+        better = calibration.for_same_version(about, self._calibrate(card, current.fleet_model, interrupted))
+        if better is None:
+            return current
+        others = {key: value for key, value in about.items() if key not in calibration.KEYS}
         try:
-            return self.directory.put(current.fleet_model, card.encode(), {**about, "anomaly": new})
+            return self.directory.put(current.fleet_model, card.encode(), others | better)
         except OSError as error:
             _log.warning("the anomaly threshold cannot be saved: %s", error)
             return current
@@ -240,7 +252,8 @@ class Releases:
         if tuned is None:
             return current, "not tuned: the trainer has no examples for this model yet"
         if tuned.file is not None:
-            about = _describe_tuned(current.about, tuned, card, self._calibrate(card, tuned.file, interrupted))
+            calibrated = self._calibrate_new(card, tuned.file, current, interrupted)
+            about = _describe_tuned(current.about, tuned, card, calibrated)
             current = self.directory.put(current.model, card.encode(), about, personal=tuned.file)
         result = (
             f"{'in use' if tuned.file else 'not better'}: {card.metric} {tuned.after.score:.4g} on "
@@ -331,7 +344,7 @@ def _touch(mark: Path) -> None:
 
 def _comparable(one: ModelCard, other: ModelCard) -> bool:
     """Return whether the scores of two models can be compared: they have the same inputs and outputs."""
-    return (one.inputs, one.outputs) == (other.inputs, other.outputs)
+    return (one.inputs, one.outputs, one.series) == (other.inputs, other.outputs, other.series)
 
 
 def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any]:
@@ -359,6 +372,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
             }
             for each in card.inputs
         ],
+        **({"series": asdict(card.series)} if card.series else {}),
         "output": card.output.name,
         "output_shape": card.output.shape,
         "probabilities": card.output.probabilities,
@@ -376,7 +390,7 @@ def _describe_tuned(
     assert tuned.file is not None
     metric = {"name": str(card.metric), "value": round(tuned.after.score, 6), "examples": tuned.after.examples}
     own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest(), **anomaly}
-    return {**about, **own, "fleet": {name: about[name] for name in own}}
+    return {**about, **own, "fleet": {name: about[name] for name in own if name in about}}
 
 
 def _describe_untuned(about: Mapping[str, Any]) -> dict[str, Any]:

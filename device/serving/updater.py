@@ -52,6 +52,10 @@ class ApplicationUpdater:
         """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
         return self._retry_at if self._releases.wants_retry else None
 
+    def retry_soon(self, now: int) -> None:
+        """Start again with short pauses, because the device's data has changed."""
+        self._retry_at, self._pause = min(self._retry_at, now + FIRST_PAUSE), FIRST_PAUSE
+
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first; return an event if that is done at once.
 
@@ -63,6 +67,9 @@ class ApplicationUpdater:
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)
         self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
         if choice is None:
+            # A device that has started without a connection has no manifest, but its owner's labels still count.
+            if self._releases.wants_examples:
+                self._worker.when_idle(self._releases.recalibrate)
             return None
         if choice.card is None:
             return self._sync.fetch_release(choice.release, now)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.shared.data.own_statistics import OwnStatistics
+
 MOST_EXAMPLES: Final = 1000
 """The latest held-out examples from which a threshold is computed."""
 FEWEST_EXAMPLES: Final = 5
+_QUANTILE: Final = 0.99
+_SMALLEST_THRESHOLD: Final = 1e-30
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -21,13 +25,15 @@ class Anomaly:
 
     Attributes:
         error: The mean squared difference between input and reconstruction. Differences are in standard deviations if
-            the model standardizes its input, and otherwise in the input's unit. It is a float for
+            the input is standardized, and otherwise in the input's unit. It is a float for
             one example, and has shape (n,) for a batch.
         threshold: The error above which an example is an anomaly.
+        channel: The index of the channel, along the input's last axis, that contributes most to the error.
     """
 
     error: Any
     threshold: float
+    channel: Any
 
     @property
     def is_anomaly(self) -> Any:
@@ -39,24 +45,38 @@ class Anomaly:
         return bool(self.is_anomaly)
 
 
-def reconstruction_errors(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float]) -> NDArray[np.float64]:
-    """Return the mean squared error of each example, shape (n,), from inputs and outputs of shape (n, ..., features).
+def detect(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float], threshold: float) -> Anomaly:
+    """Compare the errors of a batch with a threshold. The other arguments are those of `channel_errors`."""
+    errors = channel_errors(x, outputs, std)
+    return Anomaly(errors.mean(axis=1), threshold, errors.argmax(axis=1))
 
-    ``std`` has the standard deviation of each feature if the model standardizes its input, and is otherwise empty.
-    Errors are divided by it, so that a feature with a large variance cannot hide a fault in a quiet one.
+
+def channel_errors(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float]) -> NDArray[np.float64]:
+    """Return mean squared errors of shape (n, channels), from inputs and outputs of shape (n, ..., channels).
+
+    ``std`` has the standard deviation of each channel if the file standardizes its input, and is otherwise empty.
+    Errors are divided by it, so that a channel with a large variance cannot hide a fault in a quiet one.
     """
-    difference = ((outputs.reshape(x.shape).astype(np.float64) - x) / (np.array(std) if std else 1)).reshape(len(x), -1)
-    errors: NDArray[np.float64] = np.square(difference).mean(axis=1)
+    difference = outputs.reshape(x.shape).astype(np.float64) - x
+    if std:
+        difference /= np.array(std)
+    errors: NDArray[np.float64] = np.square(difference).reshape(len(x), -1, x.shape[-1]).mean(axis=1)
     return errors
 
 
-def describe_threshold(errors: NDArray[np.float64], quantile: float) -> dict[str, Any] | None:
+def describe_threshold(errors: NDArray[np.float64], margin: float) -> dict[str, Any] | None:
     """Return the ``anomaly`` entry of ``model.json``; None if there are too few errors, or one is not finite.
 
-    The threshold is the conformal quantile. A new normal example exceeds it with a probability of at most
-    ``1 - quantile``, or ``1 / (n + 1)`` if that is larger.
+    The threshold is the conformal 99 % quantile times a margin. The quantile alone would give 1 % false alarms only on
+    a machine that never drifts.
     """
     if len(errors) < FEWEST_EXAMPLES or not np.isfinite(errors).all():
         return None
-    rank = min(math.ceil(quantile * (len(errors) + 1)), len(errors))
-    return {"threshold": float(np.sort(errors)[rank - 1]), "quantile": quantile, "examples": len(errors)}
+    rank = min(math.ceil(_QUANTILE * (len(errors) + 1)), len(errors))
+    threshold = max(margin * float(np.sort(errors)[rank - 1]), _SMALLEST_THRESHOLD)
+    return {"threshold": threshold, "margin": margin, "examples": len(errors)}
+
+
+def statistics_in(entry: Mapping[str, Any]) -> OwnStatistics:
+    """Return the machine's statistics from an ``anomaly`` entry."""
+    return OwnStatistics(np.array(entry["mean"], np.float32), np.array(entry["std"], np.float32))

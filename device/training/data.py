@@ -19,6 +19,7 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.feature_store import FeatureStore
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import blocks, part_of
@@ -38,6 +39,9 @@ class TrainingData:
         config: the ``[data]`` table.
         arrays: examples in memory, as for `dataset.load`.
         on_note: called with each new remark on the data; by default it is logged.
+
+    Attributes:
+        config: as given.
     """
 
     def __init__(
@@ -45,7 +49,7 @@ class TrainingData:
     ) -> None:
         self._on_note = on_note or partial(_log.warning, "data: %s")
         self._arrays = arrays
-        self._config = config
+        self.config = config
         self._parts: tuple[Dataset, Dataset] | None = None
         self._origin: tuple[object, ...] = ()
         self._notes: tuple[str, ...] = ()
@@ -65,7 +69,7 @@ class TrainingData:
         Raises:
             DataError: the data cannot be read, or does not fit the model.
         """
-        config = replace(self._config, allow_missing=allow_missing)
+        config = replace(self.config, allow_missing=allow_missing)
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
         origin = (sources.stamp(config), allow_missing, card)
         if config.function or origin != self._origin or not self._is_settled:
@@ -100,9 +104,14 @@ class TrainingData:
 
     def batches(self, card: ModelCard, *, evict: bool = True) -> Batches:
         """Return the source of batches of the examples that were read last; see `FeatureCache.batches`."""
-        if self._parts is None or self._origin[-1] != card:
+        # Standardized values, and so their features, change with the statistics. Windows are chosen again each time.
+        if self._parts is None or self._origin[-1] != card or card.scales_on_device or self.has_readings(card):
             return uncached
         return self._features.batches(self._parts[0], card, stamp=self._origin[0], evict=evict)
+
+    def has_readings(self, card: ModelCard | None) -> bool:
+        """Return whether the source holds timed readings for this model, instead of examples."""
+        return self._arrays is None and has_readings(self.config, card)
 
     def at_hand(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the training and the held-out examples; a sensor is read only if that was never done.
@@ -113,7 +122,7 @@ class TrainingData:
         Returns:
             None if there are no examples, or they do not fit.
         """
-        if self._config.function and self._origin[-1:] not in ((), (None,)):
+        if self.config.function and self._origin[-1:] not in ((), (None,)):
             return self._parts if self._origin[-1:] == (card,) else None
         try:
             return self.read(card)
@@ -144,7 +153,7 @@ class TrainingData:
         for name in training.all_targets.dtype.names or ("",):
             lines += _describe_labels(training, card, name)
         if training.all_weights is not None:
-            lines.append(f"weights    {first_names(training.all_weights.dtype.names or (self._config.sample_weight,))}")
+            lines.append(f"weights    {first_names(training.all_weights.dtype.names or (self.config.sample_weight,))}")
         for index, (name, part) in enumerate(parts.items()):
             scale = training.scales[index] or 1
             values = f"{float(part.min()) * scale:.4g} to {float(part.max()) * scale:.4g}"

@@ -11,13 +11,12 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig
-from fleetfed.device.training import anomaly
 from fleetfed.device.training.analytics import compare_versions, count_holdout, measure_baseline, profile_data
+from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
     ExampleSource,
-    InterruptedCheckError,
     MeasuringTrainer,
     Scores,
     Signals,
@@ -136,7 +135,8 @@ class CheckData:
         elif type(trainer) is TfliteTrainer:
             trainer.check_runtime(None)
             # Statistics rounds count missing values, so these must not keep the device from taking part.
-            trainer.data.read(None, allow_missing=True)
+            if not trainer.data.has_readings(None):
+                trainer.data.read(None, allow_missing=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,31 +177,39 @@ class Measure:
 
 
 @dataclass(frozen=True, slots=True)
-class Reconstruct:
-    """Run the autoencoder with this card and file on the latest held-out examples, for its anomaly threshold."""
+class Calibrate:
+    """Measure what is normal on this device for the model with this card and file. ``margin`` raises thresholds."""
 
     card: ModelCard
     model: Path | bytes
+    margin: float
 
-    def __call__(self, trainer: Trainer, signals: Signals) -> Scores | None:
-        """Return each example's reconstruction error; None if the model learns these examples' targets instead."""
-        examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
-        if examples is None:
-            return np.empty(0)
-        holdout, errors = examples[1], []
-        if holdout.all_targets.size:
-            return None
-        batches = _batches_of(trainer, self.card)
+    def __call__(self, trainer: Trainer, signals: Signals) -> dict[str, Any]:
+        """Return the entries ``anomaly`` and ``machines`` of ``model.json``, where they apply."""
         try:
-            with Model(self.model, self.card, module=_module_of(trainer)) as model:
-                for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
-                    if signals.cancelled():
-                        raise InterruptedCheckError
-                    x, output = holdout.batch(index[None])[0], model.infer(batches(model, holdout, index[None])[0])
-                    errors.append(anomaly.reconstruction_errors(x, output, self.card.inputs[0].std)[0])
+            if isinstance(trainer, TfliteTrainer) and trainer.data.has_readings(self.card):
+                return self._from_readings(trainer, signals)
+            return self._from_examples(trainer, signals) if self.card.is_detector else {}
         finally:
             memory.trim(self.card.parameters)
-        return np.array(errors)
+
+    def _from_readings(self, trainer: TfliteTrainer, signals: Signals) -> dict[str, Any]:
+        with Model(self.model, self.card, module=trainer.module) as model:
+            machines = calibrate_machines(model, trainer.data.config, self.margin, signals.cancelled)
+        if not self.card.is_detector:
+            return {"machines": machines}
+        return {"anomaly": machines.get("", {}).get("anomaly"), "machines": machines}
+
+    def _from_examples(self, trainer: Trainer, signals: Signals) -> dict[str, Any]:
+        examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
+        if examples is None:
+            return {"anomaly": None}
+        holdout, batches = examples[1], _batches_of(trainer, self.card)
+        # The model then learns these targets instead of its input.
+        if holdout.all_targets.size:
+            return {}
+        with Model(self.model, self.card, module=_module_of(trainer)) as model:
+            return {"anomaly": calibrate_detector(model, holdout, self.margin, signals.cancelled, batches)}
 
 
 @dataclass(frozen=True, slots=True)

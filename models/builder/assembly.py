@@ -16,14 +16,16 @@ from numpy.typing import NDArray
 from fleetfed.models.builder.samples import as_examples, distance
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.card import BASE_SIGNATURES, SIGNATURES, Features, Input, ModelCard, file_fields
+from fleetfed.shared.model.card import BASE_SIGNATURES, SIGNATURES, Features, Input, ModelCard, Scaling, file_fields
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.model.table import FLOAT32, write_weights
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
 
 DEFAULT_BATCH: Final = 16
 FROZEN_TYPES: Final = ("float32", "float16", "int8")
+ON_DEVICE: Final = "device"
+"""The value of the option ``standardize`` that selects `scaled_on_device`."""
 _LOSSY: Final = 0.1
 """Relative error of the output that packed weights may cause; 0.01 is usual for int8."""
 
@@ -90,6 +92,22 @@ def describe_input(
         columns=tuple(columns) or first.columns,
     )
     return described, *inputs[1:]
+
+
+def scaled_on_device(built: BuiltModel) -> BuiltModel:
+    """Return an autoencoder whose input each device standardizes. Only the card changes.
+
+    Raises:
+        ConfigError: the model cannot reconstruct standardized values.
+    """
+    card, first = built.card, built.card.inputs[0]
+    cannot = f"devices cannot standardize the input of model {card.name}"
+    if not card.is_detector or first.dtype != FLOAT32 or first.std or first.scaling is Scaling.RAW:
+        raise ConfigError(f"{cannot}. That needs an autoencoder of measured values that does not scale them itself")
+    with Model(built.data, card) as model:
+        if model.infer(_random_examples(card)).min() >= 0:
+            raise ConfigError(f"{cannot}: it cannot return negative values. Remove the activation of its last layer")
+    return replace(built, card=replace(card, inputs=(replace(first, scaling=Scaling.DEVICE),)))
 
 
 def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...]) -> ModelCard:

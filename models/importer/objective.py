@@ -29,6 +29,7 @@ class Objective:
             return Tensor.of(graph, graph.input(name, shape, dtype, batched=True))
 
         self._outputs = program.outputs
+        self._distance = program.distance
         self._targets: dict[str, Tensor] = {}
         for output in program.outputs:
             if output.task is Task.RECONSTRUCTION:
@@ -44,7 +45,12 @@ class Objective:
         """Return each example's loss, summed over the outputs, shape (n,). `weights` is not applied yet."""
         losses = []
         for output, each in zip(self._outputs, scores, strict=True):
-            loss = _loss(output, each, self._targets[output.name])
+            target = self._targets[output.name]
+            loss = (
+                _cross_entropy(output, each, target)
+                if output.classes
+                else self._distance(each - _as_float(target, each))
+            )
             if output.name in self._step_weights:
                 loss = loss * self._step_weights[output.name].reshape(*loss.shape[:-1], 1)
             losses.append(_means(loss))
@@ -76,9 +82,7 @@ def as_output(output: Output, scores: Tensor) -> Tensor:
     return f.sigmoid(scores) if _is_binary(output) else f.softmax(scores)
 
 
-def _loss(output: Output, scores: Tensor, target: Tensor) -> Tensor:
-    if not output.classes:
-        return f.square(scores - _as_float(target, scores))
+def _cross_entropy(output: Output, scores: Tensor, target: Tensor) -> Tensor:
     if _is_binary(output):
         return f.softplus(scores) - scores * _as_float(target, scores)
     return -total(f.log_softmax(scores) * one_hot(target, output.classes), [-1])

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.functions import rsqrt
+from fleetfed.models.importer.autodiff.functions import rsqrt, square
 from fleetfed.models.importer.autodiff.graph import Graph
 from fleetfed.models.importer.autodiff.tensor import Tensor
 from fleetfed.shared.model.card import Input, Output, TensorKind
@@ -87,6 +87,7 @@ class Program:
         forward: maps the inputs, by name, to the scores of each output, of shape (n, *shape). Scores are logits where
             the output has probabilities. With a base, it may be given `FEATURES` and `Base.inputs` instead.
         base: the frozen base, or None.
+        distance: maps the differences between a regression's scores and its targets to their losses.
     """
 
     inputs: tuple[Input, ...]
@@ -94,6 +95,7 @@ class Program:
     weights: Mapping[str, Weight]
     forward: Forward
     base: Base | None = None
+    distance: Callable[[Tensor], Tensor] = square
 
     def first_weights(self) -> NDArray[np.float32]:
         """Return the first values of all weights as a flat vector."""

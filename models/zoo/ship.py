@@ -13,6 +13,7 @@ import numpy as np
 
 from fleetfed.models.builder import BuiltModel, build_from_source
 from fleetfed.models.zoo import NAMES, initial_weights
+from fleetfed.shared.model.series import Channel, Series
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import compression
 
@@ -25,13 +26,16 @@ INPUTS: dict[str, tuple[tuple[float, float], str]] = {
     "wrist": ((-1.5, 1.5), "g"),
 }
 """Range and unit of the values that each model takes."""
+_AXES = tuple(Channel(name=axis, unit="g", range=(-16.0, 16.0), max_gap=0.25) for axis in "xyz")
+SERIES = {"wrist": Series(period=1 / 32, channels=_AXES)}
 
 
 def shipped_build(name: str) -> BuiltModel:
     """Build a built-in model from its Keras code; its weights are whatever Keras drew."""
     built = build_from_source(f"fleetfed.models.zoo.models:{name}", batch=BATCH[name], name=name)
     values, unit = INPUTS[name]
-    return replace(built, card=replace(built.card, inputs=(replace(built.card.inputs[0], range=values, unit=unit),)))
+    inputs = (replace(built.card.inputs[0], range=values, unit=unit),)
+    return replace(built, card=replace(built.card, inputs=inputs, series=SERIES.get(name)))
 
 
 def shipped_files(name: str) -> dict[str, bytes]:

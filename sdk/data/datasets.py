@@ -19,6 +19,7 @@ from fleetfed.sdk.data import schemes
 from fleetfed.sdk.data.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
+from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
@@ -148,9 +149,10 @@ def load(
     reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
     notes: list[str] = []
     if is_per_device(path):
-        return replace(
-            _directory(path, rng if partitioning.pooling else None, card, reading, notes), notes=tuple(notes)
-        )
+        # Pooled examples have no statistics of their own, and pooled windows would overlap those that train.
+        is_logs = has_readings(first_source(source, reading), card)
+        pools = partitioning.pooling and not is_logs and not (card and card.scales_on_device)
+        return replace(_directory(path, rng if pools else None, card, reading, notes), notes=tuple(notes))
     known = None if source == "digits" or not zipfile.is_zipfile(path) else _known(path, partitioning, rng)
     if known is not None:
         return known

@@ -81,6 +81,8 @@ def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
 
 def describe(card: ModelCard) -> str:
     """Say what a model from `build` does with the statistics."""
+    if card.scales_on_device:
+        return "The inputs are far from 1, so each device standardizes them with its own statistics"
     if card.output.forecasts:
         return "The model predicts the change from the last row, scaled with the devices' statistics"
     if card.inputs[0].std:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final
 
+from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import INTERNAL, Length, Range
 
@@ -19,7 +20,9 @@ class DataConfig:
 
     Attributes:
         path: The examples: an ``.npz``, ``.npy``, IDX, CSV, Parquet or JSON Lines file, a directory of images or audio
-            files, or the directory of an application's ``Examples``.
+            files, or the directory of an application's ``Examples``. For a model with channels, it may be a log of
+            timed readings.
+        sensors: Where the readings of a model's channels come from.
         labels: The label file, if ``path`` is an ``.npy`` or IDX file.
         function: A function that reads a sensor, as ``module:name``. Use it instead of ``path``.
         x: The name of the input array in an ``.npz``. If the model has several inputs, name each array after its input.
@@ -43,11 +46,13 @@ class DataConfig:
         allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
         cache: The directory for decoded files. This is not a setting.
         features: The file for the outputs of a frozen base. This is not a setting.
+        readings: The file for readings from topics. This is not a setting.
         max_mib: The memory limit for the data, in MiB. A larger source yields its newest examples. The same limit
-            applies to each cache on disk.
+            applies to each cache on disk. Timed readings take at most an eighth of it.
     """
 
     path: Path | None = None
+    sensors: SensorConfig | None = None
     labels: Path | None = None
     function: Annotated[str, Length(0, 200)] = ""
     x: _Name = "x"
@@ -65,6 +70,7 @@ class DataConfig:
     allow_missing: bool = field(default=False, metadata=INTERNAL)
     cache: Path | None = field(default=None, metadata=INTERNAL)
     features: Path | None = field(default=None, metadata=INTERNAL)
+    readings: Path | None = field(default=None, metadata=INTERNAL)
     max_mib: Annotated[int, Range(1, 1 << 20)] = 512
 
     def __post_init__(self) -> None:
@@ -72,6 +78,22 @@ class DataConfig:
             raise ConfigError("`path` and `function` are both set; remove one")
         if self.labels is not None and self.path is None:
             raise ConfigError("`labels` is set but `path` is not; set `path` to the file that contains the examples")
+        if self.sensors is None:
+            return
+        if self.listens == (self.path is not None):
+            raise ConfigError("`sensors` needs either sensors.broker for topics, or `path` for a log, but not both")
+        if self.function or self.processing or self.scale or self.labels:
+            raise ConfigError("`sensors` cannot be combined with `function`, `processing`, `scale` or `labels`")
+
+    @property
+    def listens(self) -> bool:
+        """Whether readings come from topics."""
+        return self.sensors is not None and self.sensors.broker is not None
+
+    @property
+    def readings_bytes(self) -> int:
+        """The limit on timed readings. Cutting them into windows takes several times their memory."""
+        return (self.max_mib << 20) // 8
 
     @property
     def label_columns(self) -> tuple[str, ...]:

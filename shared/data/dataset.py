@@ -10,22 +10,25 @@ become float32 batch by batch, times `Dataset.scale`. So a device holds one comp
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared.data import files, fingerprints, functions, inputs, sources, tokens
+from fleetfed.shared.data import files, fingerprints, functions, inputs, own_statistics, sources, tokens
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.own_statistics import OwnStatistics
 from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.readings import examples as readings
+from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.weights import fit_weights
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError, blocks, join
 from fleetfed.shared.model.card import ModelCard
 
@@ -51,6 +54,7 @@ class Dataset:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
         all_origins: the origins of the whole data set.
         scales, names, notes, columns: as given.
+        statistics: those of each machine, by which `batch` standardizes; empty if it does not.
     """
 
     def __init__(
@@ -71,6 +75,8 @@ class Dataset:
         self.scales, self.names, self.notes, self.columns = scales, names, notes, columns
         self._target_dtype = y.dtype if target_dtype is None else target_dtype
         self._rows: Indices | None = None
+        self.statistics: list[OwnStatistics] = []
+        self._machine_ends: Indices = np.empty(0, np.intp)
 
     def __len__(self) -> int:
         return len(self.all_targets if self._rows is None else self._rows)
@@ -92,7 +98,30 @@ class Dataset:
         inputs.
         """
         rows = self.rows(indices)
-        return self._inputs(rows, _scaled), self._targets(rows)
+        x = self._inputs(rows, _scaled)
+        if self.statistics:
+            for index, machine in enumerate(np.searchsorted(self._machine_ends, rows, side="right")):
+                x[index] = self.statistics[machine].standardize(x[index])
+        return x, self._targets(rows)
+
+    def standardized(self, card: ModelCard, sizes: Sequence[int]) -> Dataset:
+        """Return a whole data set without absurd examples, standardized by the statistics of each machine.
+
+        Args:
+            card: a card with `Scaling.DEVICE`.
+            sizes: the number of consecutive examples of each machine.
+        """
+        (x,), (scale,) = self.all_inputs.values(), self.scales
+        ends, statistics, plausible = np.cumsum(sizes), [], []
+        for part in np.split(x, ends[:-1]):
+            own = own_statistics.measure(part, card.series)
+            plausible.append(own_statistics.find_plausible(part, own))
+            statistics.append(OwnStatistics(own.mean * np.float32(scale), own.std * np.float32(scale)))
+        kept = self.take(np.flatnonzero(np.concatenate(plausible)))
+        kept.statistics, kept._machine_ends = statistics, ends
+        if absurd := len(self) - len(kept):
+            kept.notes += (f"skipped {absurd} of {len(self)} examples with a value far from all others",)
+        return kept
 
     def rows(self, indices: Indices) -> Indices:
         """Return the positions of the chosen examples in the whole data set."""
@@ -118,6 +147,7 @@ class Dataset:
             w=self.all_weights,
             origins=self.all_origins,
         )
+        subset.statistics, subset._machine_ends = self.statistics, self._machine_ends
         subset._rows = indices.astype(np.int32) if self._rows is None else self._rows[indices]
         return subset
 
@@ -165,8 +195,46 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         DataError: the data is missing, or much of it is corrupt or does not fit. The message gives location and fix.
         ConfigError: a setting is wrong.
     """
-    targets = Targets(card)
     READING.left_out = 0, False
+    if arrays is None and readings.has_readings(config, card):
+        whole = _load_readings(config, card)
+    else:
+        whole = _load_examples(config, card, arrays)
+        if card is not None and card.scales_on_device:
+            if whole.all_targets.size:
+                raise DataError(DataProblem.UNFIT, f"model {card.name} is a detector. Remove the data's targets")
+            whole = whole.standardized(card, [len(whole)])
+    if not len(whole):
+        raise DataError(DataProblem.UNFIT, "every example has a value far from all others. Check the sensors")
+    return whole
+
+
+def _load_readings(config: DataConfig, card: ModelCard | None) -> Dataset:
+    if card is None:
+        raise DataError(DataProblem.MISSING, "readings become examples only for a model that describes its channels")
+    # These counts do not go into `READING.left_out`, which the fleet may learn.
+    skipped = Skipped()
+    machines = readings.read_machines(config, card, skipped)
+    notes = readings.describe_skipped(skipped)
+    usable = [each for each in machines.values() if len(each.x)]
+    if not usable:
+        problem = DataProblem.MISSING if config.listens else DataProblem.UNFIT
+        raise DataError(problem, "; ".join([readings.explain_nothing(machines, config, card), *notes]))
+    whole = of_machines(usable, card)
+    whole.notes += (*notes, *inputs.note_raw_units(usable[0].x, card.inputs[0]))
+    return whole
+
+
+def of_machines(machines: Sequence[readings.MachineExamples], card: ModelCard) -> Dataset:
+    """Join the examples of machines that each have some."""
+    x = np.concatenate([each.x for each in machines])
+    y = np.concatenate([each.y for each in machines])
+    whole = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
+    return whole.standardized(card, [len(each.x) for each in machines]) if card.scales_on_device else whole
+
+
+def _load_examples(config: DataConfig, card: ModelCard | None, arrays: object) -> Dataset:
+    targets = Targets(card)
     content, intake = _read(config, targets, arrays)
     while True:
         try:
@@ -258,6 +326,8 @@ def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:
 
 def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) -> ModelCard:
     """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
+    if arrays is None and readings.has_readings(config, card):
+        return card
     names = sources.read_columns(config, Targets(card)) if arrays is None else functions.column_names(arrays)
     return with_columns(card, names)
 

@@ -103,7 +103,7 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
     notes = _compare_range(sample, expected, where) if bounds else ()
     if bounds:
         _check_possible(x, factor, expected, where)
-    return FittedInput(x, factor, notes or _note_raw_units(sample, expected))
+    return FittedInput(x, factor, notes or note_raw_units(sample, expected))
 
 
 def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
@@ -161,7 +161,7 @@ def _check_bytes(x: Array, where: str) -> None:
         raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
 
 
-def _note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
+def note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
     """Return a note if the values of a column or channel are too large or too small for the model to learn from."""
     if expected.scaling is Scaling.RAW and 0 < np.abs(sample).max() <= 1 and np.any(sample % 1):
         return (
@@ -181,7 +181,8 @@ def _note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
         (
             f"{which} looks like raw units (values around {sizes[largest]:.3g}), and the model does not normalize "
             "it, so training may make little progress. Start the model with a Normalization or Rescaling layer, "
-            "or scale the values to about 1 in the same way on all devices (data.scale, data.processing)"
+            "or scale the values to about 1 in the same way on all devices (data.scale, data.processing). "
+            "Build an anomaly detector with `--standardize device` instead"
         ),
     )
 

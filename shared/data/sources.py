@@ -78,6 +78,8 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
 
 def stamp(config: DataConfig) -> tuple[object, ...]:
     """Return a value that changes when the examples or their labels change, or become readable."""
+    if config.readings is not None:
+        return _stamp(config.readings), _stamp(Path(f"{config.readings}-wal"))
     return tuple(_stamp(path) for path in (config.path, config.labels) if path)
 
 

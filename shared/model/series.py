@@ -54,6 +54,11 @@ class Series:
         """The channels' names, in order."""
         return [channel.name for channel in self.channels]
 
+    @property
+    def units(self) -> dict[str, str]:
+        """The unit of each channel, by its name."""
+        return {channel.name: channel.unit for channel in self.channels}
+
     def find_problem(self) -> str:
         """Return how the fields contradict each other, or an empty string."""
         if len(set(self.names)) != len(self.channels):

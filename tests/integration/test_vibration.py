@@ -26,11 +26,11 @@ def test_each_part_of_the_tutorial_needs_at_most_40_lines_of_code(part: dict[str
 @pytest.mark.slow
 @pytest.mark.tensorflow
 def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # One command builds the model twice and runs all rounds.
+    # One command builds the model and runs all rounds.
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
         output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
-    assert "the model now standardizes them" in output
+    assert "each device standardizes them" in output
     assert "Warning" not in output
     assert re.search(r"Error [\d.]+ after 20 rounds", output)
     assert not list(tmp_path.glob("fleet/coordinator/**/*.npz"))

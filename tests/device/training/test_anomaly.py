@@ -63,14 +63,14 @@ def release(directory: Path, file: bytes, card: ModelCard = CARD, *, personal: A
 def test_each_device_has_few_false_alarms_and_finds_faults(tmp_path: Path, trained: bytes, noise: float) -> None:
     Examples(tmp_path).extend(normal(2000, seed=2, noise=noise))
     current, new = release(tmp_path, trained), normal(2000, seed=3, noise=noise)
-    assert 0.001 < current.anomaly(new).is_anomaly.mean() < 0.025
+    assert current.anomaly(new).is_anomaly.mean() < 0.004
     faulty = normal(500, seed=4, noise=10 * noise)
     assert current.anomaly(faulty).is_anomaly.mean() > 0.95
     one = current.anomaly(new[0])
     assert one.error == pytest.approx(np.square(current.predict(new[0]) - new[0]).mean())
     assert [bool(each) for each in (one, current.anomaly(faulty[0]), current.anomaly([np.nan] * 6))] == [0, 1, 1]
     assert current.anomaly(new[0], threshold=0).is_anomaly is True
-    assert 0.06 < release(tmp_path, trained, anomaly_quantile=0.9).anomaly(new).is_anomaly.mean() < 0.14
+    assert 0.001 < release(tmp_path, trained, anomaly_margin=1).anomaly(new).is_anomaly.mean() < 0.025
 
 
 def test_personal_layers_get_their_own_threshold(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_anomaly_detection_rejects_a_model_that_is_not_an_autoencoder(tmp_path: 
 
 @pytest.mark.parametrize(("examples", "threshold"), [(4, None), (20, 20), (99, 99), (199, 198), (1000, 991)])
 def test_the_threshold_is_the_conformal_quantile(examples: int, threshold: int | None) -> None:
-    found = describe_threshold(np.arange(examples, 0, -1.0), 0.99)
+    found = describe_threshold(np.arange(examples, 0, -1.0), 1.0)
     assert (found and found["threshold"]) == threshold
 
 
@@ -118,7 +118,7 @@ def test_a_standardizing_model_has_errors_and_threshold_in_standard_deviations(t
     std = (0.01, 1.0, 1.0, 1.0, 1.0, 100.0)
     card = replace(CARD, inputs=(replace(CARD.inputs[0], mean=(0.0,) * 6, std=std),))
     Examples(tmp_path).extend(normal(2000, seed=2))
-    current, new = release(tmp_path, trained, card), normal(2000, seed=3)
+    current, new = release(tmp_path, trained, card, anomaly_margin=1), normal(2000, seed=3)
     found = current.anomaly(new)
     assert found.error == pytest.approx(np.square((current.predict(new) - new) / std).mean(axis=1), rel=1e-4)
     assert 0.001 < found.is_anomaly.mean() < 0.025

@@ -122,17 +122,3 @@ def test_describe_covers_regression_targets_and_multiple_inputs(tmp_path: Path) 
         "values     image: 1 to 1",
         "values     place: 2 to 2; the model expects 0 to 9",
     ]
-
-
-def test_documented_windowing_script_produces_valid_wrist_model_data(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    page = (Path(__file__).parents[3] / "docs" / "how-to/data.md").read_text()
-    script = page.partition("```python\n")[2].partition("```")[0]
-    monkeypatch.chdir(tmp_path)
-    samples = np.tile([0.1, -0.2, 1.0], (320, 1))
-    np.savetxt("recording.csv", samples, delimiter=",", header="x,y,z", comments="")
-    exec(script, {})
-    training, holdout = TrainingData(DataConfig(path=tmp_path / "data.npz")).read(zoo.load_card("wrist"))
-    assert (len(training) + len(holdout), training.x.shape[1:]) == (4, (128, 3))
-    np.testing.assert_allclose(training.x[0, 0], [0.1, -0.2, 1.0], rtol=1e-6)

@@ -72,16 +72,18 @@ def test_change_of_less_than_half_a_step_in_every_weight_survives_in_each_filter
     built, network = imported(ORIGINAL), read_network(ORIGINAL)
     layer = find_layers(network)[-1]
     before = network.tensors[layer.weights["kernel"]]
+    assert before.grid is not None
+    raw = np.asarray(before.raw)
     step = before.grid.scale / gain_of(network, layer, "kernel")
     part = built.card.table.splits()[-2]
 
     def lower(weights):
-        weights[part] -= np.broadcast_to(0.3 * step * np.sign(before.raw), before.raw.shape).ravel()
+        weights[part] -= np.broadcast_to(0.3 * step * np.sign(raw), raw.shape).ravel()
         return weights
 
     after = read_network(write_back(ORIGINAL, changed(built, lower), built.card)).tensors[layer.weights["kernel"]]
-    moved = (after.raw.astype(int) - before.raw).sum(1)
-    assert moved == pytest.approx(-0.3 * np.sign(before.raw).sum(1), abs=0.51)
+    moved = (np.asarray(after.raw, int) - raw).sum(1)
+    assert moved == pytest.approx(-0.3 * np.sign(raw).sum(1), abs=0.51)
     assert moved.any()
 
 

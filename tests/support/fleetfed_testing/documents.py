@@ -132,9 +132,9 @@ class Reader:
                 self._invitation, self._invited = self._run(line).split()[-1], int(count)
             case ("ssh", host, "sudo", "fleetfed", "join", "-", "<", file):
                 self._serve(f"fleetfed join - --dir {host.partition('.')[0]} --run < {file}")
-            case ("sudo", "fleetfed", "join", "INVITATION", "--data", data):
+            case ("sudo", "fleetfed", "join", "INVITATION", "--data" | "--settings" as option, data):
                 for number in range(self._invited):
-                    self._run(f"fleetfed join {self._invitation} --dir board-{number} --data {Path(data).name}")
+                    self._run(f"fleetfed join {self._invitation} --dir board-{number} {option} {Path(data).name}")
                 self._serve("fleetfed-device run --config board-*/device/device.toml")
             case words if {"run", "--run"} & set(words):
                 self._serve(line.partition(" 2> ")[0])

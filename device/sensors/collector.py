@@ -1,0 +1,182 @@
+"""Keep the readings and labels of all machines, and decide when to write them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from fleetfed.device.sensors.buffer import Buffer, Window
+from fleetfed.device.sensors.decoder import Decoder, Reading, decode_label
+from fleetfed.device.sensors.monitor import Monitor
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, SkippedError, machine_of
+from fleetfed.shared.data.readings.recording import Recording, Stretch
+from fleetfed.shared.data.readings.store import Changes, ReadingStore
+from fleetfed.shared.data.sensor_config import MOST_MACHINES, SensorConfig
+from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.mqtt.message import Message
+
+_log = logging.getLogger(__name__)
+
+MOST_LABELS: Final = 2000
+"""The labels of one machine."""
+MOST_UNSAVED: Final = 20_000
+_FIRST_PAUSE: Final = 2.0
+_LONGEST_PAUSE: Final = 600.0
+"""Seconds between writes. The pause grows, so that a new device trains soon and an old one spares its flash."""
+_GROWTH: Final = 1.25
+_FORGET_SECONDS: Final = 3600.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Machine:
+    """One machine in memory.
+
+    Attributes:
+        monitor: makes its results.
+        buffers: its readings, by channel.
+        labels: the number of its labels.
+        unsaved: the labels and alarms that are not stored yet.
+    """
+
+    monitor: Monitor
+    buffers: dict[str, Buffer]
+    labels: int = 0
+    unsaved: list[Stretch] = field(default_factory=list)
+
+    def recent(self, now: float) -> Recording:
+        """Return the readings that a result may need at this Unix time."""
+        return Recording({name: buffer.recent(now) for name, buffer in self.buffers.items()})
+
+
+class Collector:
+    """Takes messages and fills the store. All times are Unix seconds.
+
+    Args:
+        config: the owner's settings.
+        store: the open store.
+        label_topic: the topic of labels, with the wildcard if the channels have one.
+        now: the time.
+
+    Attributes:
+        machines: the machines by name.
+        skipped: the skipped input so far.
+        has_news: whether a new machine or a label was stored. The caller resets it.
+
+    Raises:
+        StorageError: the store is unreadable or corrupt. A failed write is only counted.
+    """
+
+    def __init__(self, config: SensorConfig, store: ReadingStore, label_topic: str, now: float) -> None:
+        self._config, self._store, self._label_topic = config, store, label_topic
+        self._decoder = Decoder(config)
+        self.skipped = self._decoder.skipped
+        self.machines: dict[str, Machine] = {}
+        self.has_news = self._has_unsaved_news = False
+        self._unsaved = 0
+        self._saved_at, self._pause, self._forgot_at = now, _FIRST_PAUSE, 0.0
+        for name, state in store.machines().items():
+            if bool(name) == config.has_wildcard:
+                self._add_machine(name, state)
+        if not (config.has_wildcard or self.machines):
+            self._add_machine("")
+
+    def _add_machine(self, name: str, state: bytes = b"") -> None:
+        buffers = {channel: Buffer(demand) for channel, demand in self._decoder.demands.items()}
+        labels = self._store.count_labels(name)
+        self.machines[name] = Machine(monitor=Monitor(name, state), buffers=buffers, labels=labels)
+        self._has_unsaved_news, self._pause = True, _FIRST_PAUSE
+
+    def use(self, windows: Sequence[Window], now: float) -> None:
+        """Collect for these models. Their first windows come from the store, so results have no gap."""
+        self.save(now)
+        self._decoder.use(windows)
+        demands = self._decoder.demands
+        since = now - max(demand.span for demand in demands.values())
+        for name, machine in self.machines.items():
+            stored = self._store.recent(name, since)
+            machine.buffers = {channel: Buffer(demand, stored[channel]) for channel, demand in demands.items()}
+
+    def on_message(self, message: Message, now: float) -> None:
+        """Take a message from any of the subscribed topics."""
+        try:
+            labeled = machine_of(self._label_topic, message.topic)
+            if labeled is not None:
+                self._add_label(labeled, decode_label(message, now))
+        except SkippedError as error:
+            self.skipped[LABELS, error.cause] += 1
+        for reading in self._decoder.readings(message, now):
+            try:
+                self._add_reading(reading, now)
+            except SkippedError as error:
+                self.skipped[reading.channel, error.cause] += 1
+        if self._unsaved >= MOST_UNSAVED:
+            self.save(now)
+
+    def _add_reading(self, reading: Reading, now: float) -> None:
+        if reading.machine not in self.machines:
+            if len(self.machines) >= MOST_MACHINES:
+                raise SkippedError(Cause.TOO_MANY_MACHINES)
+            self._add_machine(reading.machine)
+        buffer = self.machines[reading.machine].buffers[reading.channel]
+        self._unsaved += buffer.add(reading.time, reading.value, now)
+
+    def _add_label(self, name: str, label: Stretch) -> None:
+        machine = self.machines.get(name)
+        if machine is None:
+            raise SkippedError(Cause.BAD_MACHINE)
+        if machine.labels >= MOST_LABELS:
+            raise SkippedError(Cause.FLOOD)
+        machine.labels += 1
+        machine.unsaved.append(label)
+        machine.monitor.on_label(label)
+        self._unsaved += 1
+        self._has_unsaved_news = True
+
+    def save_if_due(self, now: float) -> None:
+        """Write after a pause, and erase old readings every hour. A clock that is set back delays neither."""
+        pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
+        if self._unsaved and abs(now - self._saved_at) >= pause:
+            self._pause = min(_GROWTH * self._pause, _LONGEST_PAUSE)
+            self.save(now)
+        if abs(now - self._forgot_at) >= _FORGET_SECONDS:
+            self._forgot_at = now
+            if self.save(now):
+                self._forget(now)
+
+    def save(self, now: float) -> bool:
+        """Write everything, and return whether that worked. After a failure, only labels and alarms are kept."""
+        changes = {}
+        for name, machine in self.machines.items():
+            # Without a release, no result trims the buffers.
+            machine.recent(now)
+            machine.unsaved += machine.monitor.take_alarms()
+            readings = {channel: buffer.take_unsaved() for channel, buffer in machine.buffers.items()}
+            filled = {channel: each for channel, each in readings.items() if len(each)}
+            changes[name] = Changes(filled, machine.unsaved, machine.monitor.encode())
+        count, self._unsaved, self._saved_at = self._unsaved, 0, now
+        has_news = self._has_unsaved_news and count > 0
+        if has_news:
+            self._has_unsaved_news = False
+        try:
+            self._store.write(changes)
+        except CorruptStateError:
+            raise
+        except StorageError as error:
+            _log.error("%d readings cannot be stored: %s", count, error)
+            self.skipped[ANY_CHANNEL, Cause.NOT_STORED] += count
+            return False
+        for machine in self.machines.values():
+            machine.unsaved = []
+        self.has_news |= has_news
+        return True
+
+    def _forget(self, now: float) -> None:
+        self._store.forget(now - self._config.keep_seconds)
+        stored = self._store.machines()
+        for name in list(self.machines):
+            if name and name not in stored:
+                del self.machines[name]
+            else:
+                self.machines[name].labels = self._store.count_labels(name)

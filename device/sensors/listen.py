@@ -1,0 +1,100 @@
+"""Listen briefly for ``fleetfed-device check``, and describe what each channel receives. Nothing is stored."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from fleetfed.device.sensors.decoder import Decoder, Reading
+from fleetfed.device.sensors.link import SensorLink
+from fleetfed.shared.data.readings.payloads import Cause
+from fleetfed.shared.data.sensor_config import MOST_MACHINES, SensorConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.mqtt.message import Message
+
+_CONNECT_SECONDS: Final = 5.0
+_SHOWN_BYTES: Final = 200
+_REMEDIES: Final = {
+    Cause.TOO_LARGE: "A payload may have 64 KiB",
+    Cause.NOT_JSON: "For a bare number, omit `field`",
+    Cause.NO_FIELD: "Set `field` to the value's path, such as ENERGY.Power, or omit it for a bare number",
+    Cause.NOT_A_NUMBER: "Check `field` and the sensor",
+    Cause.RETAINED: "A retained message has no age, so it counts only with `time`",
+    Cause.BAD_TIME: "A time needs an offset, and both clocks must be right. Omit `time` to use the arrival",
+    Cause.OUT_OF_RANGE: "Check the sensor, `scale` and `offset`",
+    Cause.BAD_MACHINE: "The topic's level at the + must be a printable name of 1 to 100 characters",
+}
+
+
+def listen_to_sensors(config: SensorConfig, card: ModelCard | None, seconds: float) -> Iterator[str]:
+    """Yield lines for the person at the device.
+
+    Raises:
+        ConfigError: the broker cannot be used, or a channel receives only unusable messages.
+    """
+    yield f"sensors    listening for {seconds:g} s"
+    survey = _Survey(config, card)
+    asyncio.run(survey.run(seconds))
+    for name in config.channels:
+        yield from survey.describe(name)
+    if unusable := survey.unusable():
+        raise ConfigError(f"no message for {', '.join(unusable)} was usable. Correct data.sensors.channels")
+
+
+class _Survey:
+    def __init__(self, config: SensorConfig, card: ModelCard | None) -> None:
+        self._config = config
+        self._decoder = Decoder(config)
+        if card is not None and card.series is not None:
+            self._decoder.use([(card.series, card.input_shape[0])])
+        self._counts: Counter[str] = Counter()
+        self._latest: dict[str, dict[str, tuple[Reading, float]]] = {name: {} for name in config.channels}
+        self._examples: dict[tuple[str, Cause], bytes] = {}
+
+    async def run(self, seconds: float) -> None:
+        assert self._config.broker is not None
+        topics = [source.topic for source in self._config.channels.values()]
+        link = SensorLink(self._config.broker, f"fleetfed-check-{os.urandom(4).hex()}", topics, self._on_message)
+        running = asyncio.create_task(link.run())
+        try:
+            await asyncio.wait_for(link.subscribed.wait(), max(seconds, _CONNECT_SECONDS))
+            await asyncio.sleep(seconds)
+        except TimeoutError:
+            raise ConfigError(f"the sensors' broker at {link.problem}. Check data.sensors.broker") from None
+        finally:
+            running.cancel()
+            with suppress(asyncio.CancelledError):
+                await running
+
+    def _on_message(self, message: Message) -> None:
+        now = time.time()
+        for reading in self._decoder.readings(message, now):
+            self._counts[reading.channel] += 1
+            latest = self._latest[reading.channel]
+            if reading.machine in latest or len(latest) < MOST_MACHINES:
+                latest[reading.machine] = reading, now - reading.time
+        for key in self._decoder.skipped:
+            self._examples.setdefault(key, message.payload[:_SHOWN_BYTES])
+
+    def describe(self, name: str) -> Iterator[str]:
+        source = self._config.channels[name]
+        skipped = {cause: count for (channel, cause), count in self._decoder.skipped.items() if channel == name}
+        yield f"channel    {name}: {self._counts[name]} readings on {source.topic}"
+        for machine, (reading, age) in sorted(self._latest[name].items()):
+            delay = f", {age:.1f} s old on arrival" if source.time else ""
+            yield f"           {machine or 'latest'}: {reading.value:g} {source.unit}{delay}"
+        for cause, count in skipped.items():
+            example = self._examples[name, cause].decode(errors="replace")
+            yield f"           {count} skipped as {cause}, such as {example!r}. {_REMEDIES[cause]}"
+        if not (self._counts[name] or skipped):
+            yield "           No message arrived. Check the topic and the broker's ACL, or raise --listen"
+
+    def unusable(self) -> list[str]:
+        faulty = {name for name, cause in self._decoder.skipped if cause is not Cause.RETAINED}
+        return sorted(faulty - self._counts.keys())

@@ -1,0 +1,111 @@
+"""The JSON messages on the sensors' broker, and their topics."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
+from enum import StrEnum
+
+
+class ResultState(StrEnum):
+    """Whether a result has the model's output, and why not."""
+
+    OK = "ok"
+    LEARNING = "learning"
+    MISSING = "missing"
+    STUCK = "stuck"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorResult:
+    """The result for one machine and one period. Fields that do not apply are omitted.
+
+    Attributes:
+        time: The time of the window's last row, in ISO 8601.
+        state: `ok`, `learning` until there is a trained release and enough data, `missing` or `stuck` for a faulty
+            sensor, or `failed` if the model's output is unusable.
+        version: The released model version, or 0 for none.
+        channels: The channels that are missing or stuck.
+        score: A detector's error, as a multiple of the machine's threshold.
+        alarm: Whether the score exceeds 1. In any state but `ok`, it is present only if it is true.
+        channel: The channel that contributes most to the score.
+        forecast: A forecaster's value for each channel.
+        forecast_time: The time that the forecast is for.
+        label: A classifier's class.
+        probability: The probability of that class, if the model returns probabilities.
+    """
+
+    time: str
+    state: ResultState
+    version: int
+    channels: tuple[str, ...] | None = None
+    score: float | None = None
+    alarm: bool | None = None
+    channel: str | None = None
+    forecast: dict[str, float] | None = None
+    forecast_time: str | None = None
+    label: str | None = None
+    probability: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorLabel:
+    """The owner's label for a stretch of one machine's readings. A later label overrides an earlier one.
+
+    Attributes:
+        label: `normal`, or the name of a class or a fault.
+        since: The start, as ISO 8601 with an offset or as Unix time.
+        before: The end, in the same form. Defaults to the message's arrival.
+    """
+
+    label: str | int
+    since: str | float
+    before: str | float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorStatus:
+    """The state of a device. Its will is this message with `online` set to false.
+
+    Attributes:
+        online: Whether the device publishes results. Otherwise, its retained results are stale.
+        problem: Why its settings do not fit the model.
+        skipped: The amount of skipped input since it started, by channel and cause.
+    """
+
+    online: bool
+    problem: str | None = None
+    skipped: dict[str, dict[str, int]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class SensorTopics:
+    """The topics of one device. The level of the machine is omitted if its name is empty."""
+
+    prefix: str
+
+    @property
+    def status(self) -> str:
+        """The topic of `SensorStatus`."""
+        return f"{self.prefix}/status"
+
+    def result(self, machine: str) -> str:
+        """Return the topic of `SensorResult`."""
+        return "/".join(filter(None, (self.prefix, machine, "result")))
+
+    def label(self, machine: str) -> str:
+        """Return the topic of `SensorLabel`."""
+        return "/".join(filter(None, (self.prefix, machine, "label")))
+
+
+def encode(message: SensorResult | SensorStatus) -> bytes:
+    """Return a message as JSON."""
+    values = {each.name: getattr(message, each.name) for each in fields(message)}
+    return json.dumps({name: value for name, value in values.items() if value is not None}, allow_nan=False).encode()
+
+
+def iso_time(seconds: float) -> str:
+    """Format a Unix time in UTC."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat().replace("+00:00", "Z")

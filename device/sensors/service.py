@@ -1,0 +1,200 @@
+"""The sensor process: collects readings, and publishes a result for each machine in each period.
+
+It reads pickled messages from the device on stdin: a `Setup`, then the `Window` of each model in training. It writes a
+byte to stdout when the release should be calibrated again, and ends when stdin closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import logging
+import math
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import IO, Final
+
+import numpy as np
+
+from fleetfed.device.sensors import messages
+from fleetfed.device.sensors.buffer import Window
+from fleetfed.device.sensors.collector import Collector
+from fleetfed.device.sensors.link import SensorLink
+from fleetfed.device.sensors.messages import ResultState, SensorResult, SensorStatus, iso_time
+from fleetfed.device.sensors.supervisor import Setup
+from fleetfed.device.serving.current_model import CurrentModel
+from fleetfed.device.serving.loaded_model import LoadedModel
+from fleetfed.shared.data.readings.store import ReadingStore
+from fleetfed.shared.data.readings.windows import Grid
+from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.model.series import Series
+from fleetfed.shared.mqtt.message import WillMessage
+from fleetfed.shared.schema import build
+
+_log = logging.getLogger("fleetfed.device.sensors.service")
+
+_LONGEST_SLEEP: Final = 1.0
+_GRACE: Final = 2.0
+"""The most seconds that a result waits for readings that are on their way."""
+_IDLE_PERIOD: Final = 10.0
+"""Seconds between results while no model gives a period."""
+_STATUS_SECONDS: Final = 10.0
+_HANG_SECONDS: Final = 300
+_NICENESS: Final = 10
+
+
+class SensorService:
+    """Connects the link, the collector and the released model.
+
+    Args:
+        setup: the settings.
+        store: the open store.
+        on_news: called when a new machine or a label is stored.
+
+    Attributes:
+        training: the window of the model in training, or None. Any thread may set it.
+    """
+
+    def __init__(self, setup: Setup, store: ReadingStore, on_news: Callable[[], object]) -> None:
+        config = self._config = setup.sensors
+        assert config.broker is not None
+        self._topics, self._release, self._on_news = setup.topics, setup.release, on_news
+        label_topic = setup.topics.label("+" if config.has_wildcard else "")
+        self._collector = Collector(config, store, label_topic, time.time())
+        offline = messages.encode(SensorStatus(online=False))
+        self._link = SensorLink(
+            config.broker,
+            setup.client_id,
+            [label_topic, *(source.topic for source in config.channels.values())],
+            lambda message: self._collector.on_message(message, time.time()),
+            WillMessage(topic=setup.topics.status, payload=offline, qos=1, retain=True),
+        )
+        self.training: Window | None = None
+        self._current: CurrentModel | None = None
+        self._model: LoadedModel | None = None
+        self._released: Window | None = None
+        self._windows: list[Window] = []
+        self._last_time = 0.0
+        self._status, self._status_at = SensorStatus(online=False), 0.0
+
+    async def run(self, keeps_running: Callable[[], bool]) -> None:
+        """Run until ``keeps_running`` returns false. It is called at least once a second."""
+        link = asyncio.create_task(self._link.run())
+        try:
+            while keeps_running() and not link.done():
+                due = self._step(time.time())
+                await asyncio.sleep(min(due - time.time(), _LONGEST_SLEEP))
+        finally:
+            link.cancel()
+            self._collector.save(time.time())
+            with suppress(asyncio.CancelledError):
+                await link
+
+    def _step(self, now: float) -> float:
+        """Do what is due, and return the time of the next results."""
+        self._follow_models(now)
+        period = self._windows[0][0].period if self._windows else _IDLE_PERIOD
+        grace = min(period / 2, _GRACE)
+        row = math.floor((now - grace) / period)
+        if row * period != self._last_time:
+            self._last_time = row * period
+            for name in self._collector.machines:
+                self._link.publish(self._topics.result(name), messages.encode(self._result(name, row, now)))
+        self._collector.save_if_due(now)
+        if self._collector.has_news:
+            self._collector.has_news = False
+            self._on_news()
+        self._publish_status(now)
+        return (row + 1) * period + grace
+
+    def _follow_models(self, now: float) -> None:
+        # There may be no release yet. The device reports one that does not load.
+        with suppress(ConfigError):
+            self._current = self._current or CurrentModel(self._release)
+            if (model := self._current.latest()) is not self._model:
+                self._model, self._released = model, _window_of(model)
+        windows = list(dict.fromkeys(each for each in (self._released, self.training) if each))
+        if windows != self._windows:
+            self._windows = windows
+            self._collector.use(windows, now)
+
+    def _result(self, name: str, row: int, now: float) -> SensorResult:
+        if not self._windows:
+            return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0)
+        (series, size), machine = self._windows[0], self._collector.machines[name]
+        recording = machine.recent(now)
+        for channel, source in self._config.channels.items():
+            if source.unit != series.units.get(channel):
+                del recording.readings[channel]
+        (window,) = Grid(series, recording).windows(np.array([row], np.int64), size)
+        return machine.monitor.result(row * series.period, window, series, self._model if self._released else None)
+
+    def _publish_status(self, now: float) -> None:
+        if abs(now - self._status_at) < _STATUS_SECONDS:
+            return
+        skipped: dict[str, dict[str, int]] = {}
+        for (channel, cause), count in sorted(self._collector.skipped.items()):
+            skipped.setdefault(channel, {})[cause] = count
+        problems = (self._config.find_mismatch(series.units) for series, _ in self._windows)
+        status = SensorStatus(online=True, problem=next(filter(None, problems), None), skipped=skipped)
+        if status != self._status:
+            self._status, self._status_at = status, now
+            self._link.publish(self._topics.status, messages.encode(status))
+
+
+def _window_of(model: LoadedModel) -> Window | None:
+    if "series" not in model.about:
+        return None
+    return build(Series, model.about["series"]), model.about["inputs"][0]["shape"][0]
+
+
+def _follow_device(pipe: IO[bytes], service: SensorService, stop: threading.Event) -> None:
+    try:
+        with suppress(EOFError):
+            while True:
+                service.training = pickle.load(pipe)  # noqa: S301 - from the device
+    finally:
+        stop.set()
+
+
+def main() -> int:
+    """Serve the device until it ends, and return the exit code."""
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    # Python cannot exit while a thread reads sys.stdin itself.
+    pipe = os.fdopen(os.dup(0), "rb")
+    setup: Setup = pickle.load(pipe)  # noqa: S301 - from the device
+    setup.configure_logging()
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("500")
+
+    def keeps_running() -> bool:
+        # The device restarts this process if the model never returns.
+        faulthandler.dump_traceback_later(_HANG_SECONDS, exit=True)
+        return not stop.is_set()
+
+    units = {name: source.unit for name, source in setup.sensors.channels.items()}
+    try:
+        with closing(ReadingStore(setup.store, units, most_bytes=setup.most_bytes)) as store:
+            service = SensorService(setup, store, lambda: os.write(1, b"\n"))
+            service.training = pickle.load(pipe)  # noqa: S301 - from the device
+            threading.Thread(target=_follow_device, args=(pipe, service, stop), daemon=True).start()
+            # A flood then takes little of the CPU time that a training needs.
+            os.nice(_NICENESS)
+            asyncio.run(service.run(keeps_running))
+    except (FleetFedError, OSError) as error:
+        _log.error("the sensor process has failed: %s", error)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,87 @@
+"""Decide when a new calibration replaces the one in use. Pure.
+
+A calibration is the entries ``anomaly`` and ``machines`` of ``model.json``. Each release renews it. Between releases it
+changes rarely, because applications see every change as a new release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+Entry = Mapping[str, Any]
+
+KEYS: Final = ("anomaly", "machines")
+ENOUGH_WINDOWS: Final = 200
+"""The normal windows that a machine needs before a detector publishes alarms."""
+_ENOUGH_EXAMPLES: Final = 100
+"""The held-out examples from which on the threshold for a source of examples is final for its version."""
+
+
+def is_ready(machine: Entry | None) -> bool:
+    """Return whether a detector knows enough about a machine to raise alarms."""
+    return bool(machine and machine.get("anomaly") and machine["windows"] >= ENOUGH_WINDOWS)
+
+
+def is_provisional(about: Entry, margin: float) -> bool:
+    """Return whether a release should be calibrated again later. New machines and labels can come at any time."""
+    if "machines" in about:
+        return True
+    known = about.get("anomaly")
+    if not known or known.get("margin") != margin:
+        return "anomaly" in about
+    return bool(known["examples"] < _ENOUGH_EXAMPLES)
+
+
+def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
+    """Return the calibration of a new version. A machine without enough normal readings keeps its old one.
+
+    Otherwise a release would end an alarm that has lasted longer than readings are kept.
+    """
+    if "machines" not in new or "machines" not in old:
+        return dict(new)
+    chosen = {}
+    # An empty result may mean that the readings could not be read.
+    for name in new["machines"] or old["machines"]:
+        before, after = old["machines"].get(name), new["machines"].get(name)
+        if after is None or (is_ready(before) and not is_ready(after)):
+            after = {**before, "is_inherited": True}
+        chosen[name] = after
+    return _with_machines(new, chosen)
+
+
+def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
+    """Return the calibration that replaces that of the version in use; None if the new one is not clearly better."""
+    if "machines" not in new:
+        is_better = "machines" in old or _is_better_threshold(old.get("anomaly"), new.get("anomaly"))
+        return dict(new) if is_better else None
+    known, chosen = old.get("machines", {}), {}
+    for name, machine in new["machines"].items():
+        chosen[name] = machine if _is_better_machine(known.get(name), machine) else known[name]
+    if chosen == old.get("machines") or (known and not chosen):
+        return None
+    return _with_machines(new, chosen)
+
+
+def _is_better_threshold(old: Entry | None, new: Entry | None) -> bool:
+    if new is None or old is None:
+        return new is not None
+    has_more = new["examples"] >= min(2 * old["examples"], _ENOUGH_EXAMPLES) > old["examples"]
+    return bool(has_more or old.get("margin") != new["margin"])
+
+
+def _is_better_machine(old: Entry | None, new: Entry) -> bool:
+    if old is None or is_ready(old) != is_ready(new):
+        return not is_ready(old)
+    if is_ready(old) and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
+        return True
+    has_more = new["windows"] > 2 * old["windows"]
+    return bool(has_more or old.get("is_inherited") or new["last_label"] != old["last_label"])
+
+
+def _with_machines(calibration: Entry, machines: dict[str, Any]) -> dict[str, Any]:
+    """Add the machines. The threshold of the only, unnamed machine is also that of the device."""
+    result = {**calibration, "machines": machines}
+    if "anomaly" in result:
+        result["anomaly"] = machines.get("", {}).get("anomaly")
+    return result

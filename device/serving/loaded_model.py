@@ -1,0 +1,151 @@
+"""Run one released version on an application's input."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.shared.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedModel:
+    """One version in memory. `CurrentModel` documents the methods.
+
+    Attributes:
+        path: its file.
+        about: the content of its ``model.json``.
+        run: its function for inference; None if neither a TFLite runtime nor a module runs it.
+    """
+
+    path: Path
+    about: Mapping[str, Any]
+    run: Any
+
+    def predict(self, x: ArrayLike | Mapping[str, ArrayLike], machine: str = "") -> Any:
+        """Return the outputs, in the data's units."""
+        arrays, one = self._inputs(x)
+        self._check_values(arrays)
+        if self._scales_on_device:
+            own = statistics_in(self._calibration(machine))
+            ((name, values),) = arrays.items()
+            scores = self.run(**{name: own.standardize(values)})["scores"]
+            outputs = {"scores": (scores.reshape(values.shape) * own.std + own.mean).reshape(scores.shape)}
+        else:
+            outputs = self.run(**arrays)
+        if one:
+            outputs = {name: each[0] for name, each in outputs.items()}
+        return outputs if len(outputs) > 1 else outputs["scores"]
+
+    def anomaly(self, x: ArrayLike, threshold: float | None = None, machine: str = "") -> Anomaly:
+        """Return the reconstruction error and the threshold."""
+        arrays, one = self._inputs(x)
+        if "anomaly" not in self.about:
+            raise ConfigError(f"anomaly() needs an autoencoder, but {self.about['name']} is not one. Use predict()")
+        ((name, values),) = arrays.items()
+        if self._scales_on_device:
+            values = statistics_in(self._calibration(machine)).standardize(values)
+        if threshold is None:
+            threshold = self._calibration(machine)["threshold"]
+        found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], threshold)
+        return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
+
+    def name_classes(self, outputs: Any) -> Any:
+        """Return the name of the class for the outputs of one example, or a list of names for a batch."""
+        about = self.about
+        if about["task"] != "classification":
+            raise ConfigError(f"{about['name']} is a {about['task']} model and has no classes. Use predict()")
+        scores = outputs[about["output"]] if isinstance(outputs, dict) else outputs
+        if np.isnan(scores).any():
+            raise ConfigError("the model's scores are NaN for this input. Check that its values are in range")
+        if scores.shape[-1] > 1:
+            numbers = scores.argmax(axis=-1)
+        else:
+            # A single score is that of the second of two classes.
+            numbers = (scores[..., 0] > (0.5 if about["probabilities"] else 0.0)).astype(np.intp)
+        return np.array(self.classes)[numbers].tolist()
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The class names, in score order."""
+        return tuple(self.about["class_names"]) or tuple(map(str, range(self.about["classes"])))
+
+    @property
+    def _scales_on_device(self) -> bool:
+        return bool(self.about["inputs"][0].get("scaling") == "device")
+
+    def _inputs(self, x: Any) -> tuple[dict[str, NDArray[Any]], bool]:
+        if self.run is None:
+            raise ConfigError(f"{self.path} is not a TFLite model. Pass `module` for PyTorch, or load it yourself")
+        return _batch(x, self.about["inputs"])
+
+    def _check_values(self, arrays: dict[str, NDArray[Any]]) -> None:
+        channels = self.about["series"]["channels"] if "series" in self.about else ()
+        for name, values in arrays.items():
+            if not np.isfinite(values).all():
+                raise ConfigError(f"{name} contains NaN or infinity. Skip this input, and check the sensor")
+            for index, channel in enumerate(channels):
+                low, high = np.array(channel["range"], np.float32)
+                if values[..., index].min() < low or values[..., index].max() > high:
+                    problem = f"{channel['name']} has a value outside its valid range of {low:g} to {high:g}"
+                    raise ConfigError(f"{problem}. Skip this input, and check the sensor and its unit")
+
+    def _calibration(self, machine: str) -> Mapping[str, Any]:
+        machines = self.about.get("machines", {})
+        if (machines or machine) and machine not in machines:
+            known = ", ".join(map(repr, machines)) or "none"
+            raise ConfigError(f"the device has not calibrated a machine {machine!r}. Set `machine` to one of: {known}")
+        entry: Mapping[str, Any] | None = machines.get(machine, self.about).get("anomaly")
+        if entry is None:
+            alternative = "" if self._scales_on_device else ", or pass `threshold`"
+            raise ConfigError(
+                f"version {self.about['version']} has no anomaly threshold yet, because the device has fewer than "
+                f"{FEWEST_EXAMPLES} held-out examples. Add normal examples{alternative}"
+            )
+        return entry
+
+
+def _batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]], bool]:
+    """Return the model's inputs by name, and whether they are a single example without a batch axis."""
+    names = [each["name"] for each in inputs]
+    if len(inputs) == 1 and not isinstance(x, Mapping):
+        x = {names[0]: x}
+    if not isinstance(x, Mapping) or set(x) != set(names):
+        found = f"the keys {list(x)}" if isinstance(x, Mapping) else f"type {type(x).__name__}"
+        raise ConfigError(f"`x` has {found}, but this model takes a dict of arrays with these keys: {', '.join(names)}")
+    arrays = {each["name"]: _array(x[each["name"]], each) for each in inputs}
+    without = [array.ndim == len(each["shape"]) for array, each in zip(arrays.values(), inputs, strict=True)]
+    if all(without):
+        return {name: array[np.newaxis] for name, array in arrays.items()}, True
+    if any(without) or len({len(array) for array in arrays.values()}) > 1:
+        raise ConfigError("all inputs in `x` must have the same number of examples")
+    return arrays, False
+
+
+def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
+    """Return one input as an array of the model's dtype.
+
+    Raises:
+        ConfigError: shape or values do not fit.
+    """
+    array, shape, dtype = np.asarray(value), tuple(wanted["shape"]), np.dtype(wanted["dtype"])
+    if array.shape[-len(shape) :] != shape or array.ndim > len(shape) + 1 or not array.size:
+        raise ConfigError(
+            f"{wanted['name']} has shape {array.shape}, but this model takes {shape}, or a batch of shape "
+            f"(n, {', '.join(map(str, shape))})"
+        )
+    if array.dtype.kind not in "biuf" or (dtype.kind == "i" and array.dtype.kind == "f"):
+        raise ConfigError(f"{wanted['name']} has dtype {array.dtype}, but this model takes {dtype}")
+    takes_raw = wanted["range"][1] > 1 if wanted["range"] else wanted.get("scaling") == "raw"
+    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
+        raise ConfigError(
+            f"{wanted['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
+            "To scale to [0, 1], pass x.astype('float32') / 255"
+        )
+    return np.ascontiguousarray(array, dtype=dtype)

@@ -1,0 +1,143 @@
+"""Build a model from a TOML file that describes its channels. docs/how-to/sensors.md documents the file."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Final
+
+from fleetfed.models import keras_source, tflite_source
+from fleetfed.models.builder.assembly import BuiltModel, check_names, scaled_on_device
+from fleetfed.models.builder.names import valid_name
+from fleetfed.shared import config
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard, Scaling
+from fleetfed.shared.model.series import MOST_CHANNELS, MOST_ROWS, Channel, Period, Series, ValidRange
+from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.system import extras
+
+BUILT_IN: Final = ("detector", "forecaster", "classifier")
+_WINDOW: Final = 30
+_GAP_PERIODS: Final = 5
+_DEVIATIONS_IN_RANGE: Final = 20
+"""A Keras forecaster takes changes in this fraction of a channel's range."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChannelTable:
+    """One entry of ``channels``, with the fields of `Channel`. ``max_gap`` defaults to five periods."""
+
+    unit: Annotated[str, Length(0, 100)] = ""
+    range: ValidRange
+    max_gap: Annotated[float, Range(0.0, 1e9)] = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Description:
+    """The content of the file.
+
+    Attributes:
+        model: one of `BUILT_IN`, or the user's model as for `fleetfed model build`.
+        period, horizon: as in `Series`.
+        window: the rows in a window. It defaults to 30, or to those that the user's model takes.
+        classes: the names of a classifier's classes.
+        channels: the channels by name, in the order of the model's input.
+    """
+
+    model: str
+    period: Period
+    window: Annotated[int, Range(2, MOST_ROWS)] | None = None
+    horizon: Annotated[int, Range(0, MOST_ROWS)] = 0
+    classes: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, 256)] = ()
+    channels: Annotated[dict[str, ChannelTable], Length(1, MOST_CHANNELS)]
+
+    def __post_init__(self) -> None:
+        if problem := self.series.find_problem():
+            raise ConfigError(problem)
+        if len(self.classes) == 1 or len(set(self.classes)) != len(self.classes):
+            raise ConfigError("`classes` must list at least two names, and each only once")
+        if self.model not in BUILT_IN:
+            return
+        if bool(self.horizon) != (self.model == "forecaster"):
+            raise ConfigError("a forecaster needs `horizon`, the number of periods ahead. Other models take none")
+        if bool(self.classes) != (self.model == "classifier"):
+            raise ConfigError('a classifier needs `classes`, such as ["normal", "worn"]. Other models take none')
+
+    @property
+    def series(self) -> Series:
+        """The part that goes into the card."""
+        channels = []
+        for name, table in self.channels.items():
+            max_gap = table.max_gap or _GAP_PERIODS * self.period
+            channels.append(Channel(name=name, unit=table.unit, range=table.range, max_gap=max_gap))
+        return Series(period=self.period, horizon=self.horizon, channels=tuple(channels))
+
+
+def is_description(source: str | Path) -> bool:
+    """Return whether a model's name refers to a description."""
+    return Path(source).suffix == ".toml"
+
+
+def build(path: Path, seed: int = 0) -> BuiltModel:
+    """Build the model that a file describes. The card of a built-in model does not depend on the seed.
+
+    Raises:
+        ConfigError: the file is invalid, or the user's model does not fit its channels.
+    """
+    if not path.is_file():
+        raise ConfigError(f"{path}: no such file")
+    description, name = config.load(Description, path), valid_name(path.stem)
+    check_names(name, description.classes, len(description.classes))
+    if description.model in BUILT_IN:
+        extras.require("coordinator", "ai_edge_litert", purpose="building a model")
+        from fleetfed.models.sensors.networks import build_network
+
+        built = build_network(name, description.series, description.window or _WINDOW, description.classes, seed)
+    else:
+        built = _build_own(description, path)
+    # A model that scales its input, or was imported, expects the values that it has always had.
+    if built.card.is_detector and built.card.inputs[0].scaling is Scaling.NONE:
+        built = scaled_on_device(built)
+    card = _describe(replace(built.card, name=name), description)
+    if problem := card.find_series_problem():
+        raise ConfigError(f"{path}: {problem}")
+    if description.window not in (None, card.input_shape[0]):
+        raise ConfigError(f"{path}: `window` is {description.window}, but the model takes {card.input_shape[0]} rows")
+    try:
+        return replace(built, card=ModelCard.decode(card.encode()))
+    except RemoteProtocolError as error:
+        raise ConfigError(f"{path}: {error.detail}") from error
+
+
+def _build_own(description: Description, path: Path) -> BuiltModel:
+    source = description.model
+    if tflite_source.is_tflite(source):
+        file = path.parent / source
+        is_classifier = description.classes and tflite_source.is_ordinary(file)
+        return tflite_source.build(file, task="classification" if is_classifier else "")
+    if not keras_source.is_keras_model(source):
+        choices = f"{', '.join(BUILT_IN)}, a .tflite or .keras file, or file.py:function"
+        raise ConfigError(f"{path}: `model` is {source!r}, but must be {choices}")
+    if (path.parent / source.partition(":")[0]).exists():
+        source = str(path.parent / source)
+    if not description.horizon:
+        return keras_source.build(source)
+    ranges = [channel.range for channel in description.channels.values()]
+    statistics = {
+        "mean": [(low + high) / 2 for low, high in ranges],
+        "variance": [((high - low) / _DEVIATIONS_IN_RANGE) ** 2 for low, high in ranges],
+    }
+    with tempfile.NamedTemporaryFile("w", suffix=".json") as scales:
+        json.dump(statistics, scales)
+        scales.flush()
+        return keras_source.build(source, "--task=forecast", f"--standardize={scales.name}")
+
+
+def _describe(card: ModelCard, description: Description) -> ModelCard:
+    card = replace(card, series=description.series)
+    if len(card.outputs) == 1:
+        names = description.classes or card.class_names
+        card = replace(card, outputs=(replace(card.output, class_names=names, forecasts=description.horizon > 0),))
+    return card

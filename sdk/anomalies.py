@@ -1,0 +1,33 @@
+"""Detect anomalies after a simulation, with the code that a device runs at a release."""
+
+from __future__ import annotations
+
+from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
+from fleetfed.device.training.data import TrainingData
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.interpreter import Model
+
+
+def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float, machine: str) -> Anomaly:
+    """Implement `Run.anomaly`."""
+    card = model.card
+    if not card.is_detector:
+        raise ConfigError(f"anomaly() needs an autoencoder, but {card.name} is not one. Use predict()")
+    if x.shape[1:] != card.input_shape or not len(x):
+        raise ConfigError(f"x has shape {x.shape}, but must be a batch of examples of shape {card.input_shape}")
+    data = TrainingData(normal.config, arrays=normal.arrays, on_note=lambda _: None)
+    if data.has_readings(card):
+        machines = calibrate_machines(model, normal.config, margin)
+        if machine not in machines:
+            raise ConfigError(f"`normal` has no readings of the machine {machine!r}. Its machines are {list(machines)}")
+        entry = machines[machine]["anomaly"]
+    else:
+        entry = calibrate_detector(model, data.read(card)[1], margin)
+    if entry is None:
+        raise ConfigError(f"a threshold needs {FEWEST_EXAMPLES} held-out examples. Pass more data as `normal`")
+    if card.scales_on_device:
+        x = statistics_in(entry).standardize(x)
+    return detect(x, model.infer(x), card.inputs[0].std, entry["threshold"])

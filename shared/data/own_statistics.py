@@ -1,0 +1,68 @@
+"""Standardize each machine's examples by its own statistics, for a card with `Scaling.DEVICE`.
+
+A fleet's standard deviation is mostly the difference between its machines, and hides a fault of any one of them.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.arrays import Array, passes
+from fleetfed.shared.model.series import Series
+
+_SAMPLED: Final = 1 << 19
+_CLIPPED: Final = 0.01
+"""The fraction at each end that is clipped."""
+_ABSURD: Final = 20.0
+"""The standard deviations beyond which a rare value is an error of the sensor."""
+_MOST_ABSURD: Final = 0.25
+"""If a larger fraction of the examples has such values, these are the machine's usual peaks."""
+
+
+class OwnStatistics(NamedTuple):
+    """The mean and the standard deviation of each channel, as float32 of shape (channels,)."""
+
+    mean: NDArray[np.float32]
+    std: NDArray[np.float32]
+
+    def standardize(self, x: Array) -> NDArray[np.float32]:
+        """Return values of shape (..., channels) in standard deviations from the mean."""
+        standardized: NDArray[np.float32] = (x.astype(np.float32, copy=False) - self.mean) / self.std
+        return standardized
+
+
+def measure(x: Array, series: Series | None) -> OwnStatistics:
+    """Return robust statistics of one machine's examples, which have the shape (n, ..., channels)."""
+    rows = x[:: 1 + x.size // _SAMPLED].reshape(-1, x.shape[-1])
+    mean, std = np.array([_moments(column.astype(np.float64)) for column in rows.T]).T
+    # A constant channel has no deviation. A hundredth of its range, or of its size, then counts as one.
+    if series is None:
+        fallback = np.where(mean == 0, 1.0, np.abs(mean) / 100)
+    else:
+        fallback = np.array([np.ptp(channel.range) / 100 for channel in series.channels])
+    std = np.where(std > 1e-7 * np.abs(mean), std, fallback)
+    return OwnStatistics(mean.astype(np.float32), np.maximum(std, 1e-30).astype(np.float32))
+
+
+def _moments(values: NDArray[np.float64]) -> tuple[float, float]:
+    # In a short history, one error code can be more than the clipped fraction.
+    low, median, high = np.quantile(values, [0.05, 0.5, 0.95])
+    is_far = np.abs(values - median) > _ABSURD * (high - low)
+    if high > low and len(np.unique(values[is_far])) == 1:
+        values = values[~is_far]
+    lowest = np.quantile(values, _CLIPPED, method="higher")
+    highest = np.quantile(values, 1 - _CLIPPED, method="lower")
+    clipped = np.clip(values, lowest, highest)
+    return float(clipped.mean()), float(clipped.std())
+
+
+def find_plausible(x: Array, statistics: OwnStatistics) -> NDArray[np.bool_]:
+    """Return False for each example with an absurd value, which would dominate the gradient and the threshold."""
+    distance = _ABSURD * statistics.std
+    is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= distance)
+    if is_plausible.mean() < 1 - _MOST_ABSURD:
+        is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= _ABSURD * distance)
+    return is_plausible

@@ -1,0 +1,187 @@
+"""Choose the windows of each machine that a device trains on."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.data import fingerprints
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings import logs, store
+from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped
+from fleetfed.shared.data.readings.recording import ALARM, Recording, Stretch
+from fleetfed.shared.data.readings.stuck import find_stuck
+from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
+from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.series import Series
+
+MOST_WINDOWS: Final = 2000
+"""The windows of one machine that train. Neighboring windows differ by one row, so more would add little."""
+_MOST_VALUES: Final = 1 << 22
+"""The values of a machine's latest rows among which windows are chosen."""
+_LEFT_OUT: Final = -1
+_UNLABELED: Final = 0
+_DECLARED_NORMAL: Final = 1
+"""The groups of rows for a model without classes. A classifier's groups are its classes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class MachineExamples:
+    """The examples of one machine.
+
+    Attributes:
+        x: the chosen windows in order of time, float32 of shape (n, window, channels).
+        y: later rows of shape (n, channels), int32 classes of shape (n,), or shape (n, 0) for a detector.
+        available: the number of complete windows that they were chosen from.
+        rows: the number of recorded rows.
+        stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
+        last_label: a number that changes with each new label.
+        silent: the channels without any value.
+    """
+
+    x: Array
+    y: Array
+    available: int
+    rows: int
+    stuck_after: list[int]
+    last_label: int
+    silent: list[str]
+
+
+def has_readings(config: DataConfig, card: ModelCard | None) -> bool:
+    """Return whether a source holds timed readings instead of examples."""
+    if config.sensors is not None:
+        return True
+    if card is None or card.series is None or config.path is None or config.processing or config.scale:
+        return False
+    return logs.is_log(config.path, config, card)
+
+
+def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict[str, MachineExamples]:
+    """Return the examples of each machine in the store or the log, and count the input that is skipped.
+
+    Raises:
+        DataError: the source cannot be read, or the settings lack a channel that the model needs.
+    """
+    if card.series is None:
+        problem = f"data.sensors is set, but model {card.name} describes no channels"
+        raise DataError(DataProblem.UNFIT, f"{problem}. Publish a model from a description (docs/how-to/sensors.md)")
+    if config.sensors is not None and (problem := config.sensors.find_mismatch(card.series.units)):
+        raise DataError(DataProblem.UNFIT, problem)
+    logged = logs.read_log(config.path, config, card.series, skipped) if config.path else {}
+    names = store.list_machines(config.readings) if config.readings else list(logged)
+    if config.readings and config.sensors:
+        # The owner may have added or removed the wildcard.
+        names = [name for name in names if bool(name) == config.sensors.has_wildcard]
+    fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
+    most = min(MOST_WINDOWS, max(fitting // max(len(names), 1), 1))
+    found = {}
+    for name in names:
+        recording = store.read_recording(config.readings, name, card.series.units) if config.readings else logged[name]
+        found[name] = choose(recording, card, most, skipped)
+    return found
+
+
+def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -> MachineExamples:
+    """Return at most ``most`` windows without a gap or a stuck sensor.
+
+    A classifier gets the windows that lie within one label. Other models get none with an alarm or a fault.
+    """
+    series, size = card.series, card.input_shape[0]
+    assert series is not None
+    grid = Grid(series, recording)
+    rows = grid.recorded_rows(_MOST_VALUES // max(len(series.channels), 4))
+    values = grid.values(rows)
+    groups = _group_rows(rows, recording.stretches, card, series, skipped)
+    is_declared = groups >= (0 if card.classes else _DECLARED_NORMAL)
+    stuck_after = []
+    for column in values.T:
+        limit, is_stuck = find_stuck(column, size, is_declared)
+        stuck_after.append(limit)
+        groups[is_stuck | np.isnan(column)] = _LEFT_OUT
+
+    ends = _complete_spans(rows, groups, size + series.horizon, same_group=bool(card.classes)) - series.horizon
+    chosen = ends[_sample(rows[ends], groups[ends], most)]
+    y: Array = np.empty((len(chosen), 0), np.float32)
+    if card.classes:
+        y = groups[chosen]
+    elif series.horizon:
+        y = values[chosen + series.horizon]
+    labels = [each for each in recording.stretches if each.label != ALARM]
+    return MachineExamples(
+        x=grid.windows(rows[chosen], size),
+        y=y,
+        available=len(ends),
+        rows=len(rows),
+        stuck_after=stuck_after,
+        last_label=zlib.crc32(repr(labels[-1:]).encode()),
+        silent=[name for name in series.names if not len(recording.readings.get(name, ()))],
+    )
+
+
+def _group_rows(
+    rows: Rows, stretches: list[Stretch], card: ModelCard, series: Series, skipped: Skipped
+) -> NDArray[np.int32]:
+    groups = np.full(len(rows), _LEFT_OUT if card.classes else _UNLABELED, np.int32)
+    classes = {str(number): number for number in range(card.classes)}
+    classes |= {name: number for number, name in enumerate(card.class_names)}
+    for stretch in stretches:
+        if card.classes:
+            group = classes.get(stretch.label, _LEFT_OUT)
+            if group == _LEFT_OUT and stretch.label != ALARM:
+                skipped[LABELS, Cause.BAD_LABEL] += 1
+        else:
+            group = _DECLARED_NORMAL if stretch.is_normal else _LEFT_OUT
+        first, end = np.searchsorted(rows, [row_of(time, series.period) for time in stretch[:2]])
+        groups[first:end] = group
+    return groups
+
+
+def _complete_spans(rows: Rows, groups: NDArray[np.int32], span: int, *, same_group: bool) -> NDArray[np.intp]:
+    """Return the indices at which ``span`` usable rows end that follow each other."""
+    is_usable = groups != _LEFT_OUT
+    continues = np.zeros(len(rows), np.bool_)
+    continues[1:] = (np.diff(rows) == 1) & is_usable[:-1]
+    if same_group:
+        continues[1:] &= np.diff(groups) == 0
+    indices = np.arange(len(rows))
+    starts = np.maximum.accumulate(np.where(continues, 0, indices))
+    return np.flatnonzero(is_usable & (indices - starts + 1 >= span))
+
+
+def _sample(ends: Rows, groups: NDArray[np.int32], most: int) -> NDArray[np.intp]:
+    """Return the indices of a sample in which a rare group keeps all its windows.
+
+    A hash of the time decides. So new readings change little, and no cycle of the machine can align with a stride.
+    """
+    order = np.lexsort((fingerprints.draw(ends.astype(np.uint32), seed=0), groups))
+    rank_in_group = np.arange(len(order)) - np.searchsorted(groups[order], groups[order])
+    return np.sort(order[np.argsort(rank_in_group, kind="stable")[:most]])
+
+
+def describe_skipped(skipped: Skipped) -> list[str]:
+    """Return a note on skipped input, if there is any."""
+    counts = ", ".join(f"{channel} {cause} {count}" for (channel, cause), count in sorted(skipped.items()))
+    return [f"skipped: {counts}"] if counts else []
+
+
+def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, card: ModelCard) -> str:
+    """Return why no machine has an example, and what to do."""
+    assert card.series is not None
+    silent = [name for name in card.series.names if all(name in each.silent for each in machines.values())]
+    if silent and config.path:
+        remedy = "Set `field` in data.sensors.channels, or `topic` for a long table"
+        return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"
+    if silent:
+        return f"no reading of {', '.join(silent)} is stored yet. `fleetfed-device check` shows what arrives"
+    seconds = (card.input_shape[0] + card.series.horizon) * card.series.period
+    condition = "within one label" if card.classes else "without an alarm or a fault"
+    where = config.path or "the stored readings"
+    return f"{where}: there is no complete window yet. That takes {seconds:g} s of all channels, {condition}"

@@ -1,0 +1,44 @@
+"""The readings and labels of one machine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import Array
+
+READING: Final = np.dtype([("time", "<f8"), ("value", "<f4")])
+"""One reading: its Unix time in seconds, and its value in the channel's unit."""
+ALARM: Final = ""
+"""The label of a stretch that raised an alarm. Any label of the owner overrides it."""
+NO_END: Final = 1e11
+"""The end of an alarm that is still open."""
+_NORMAL: Final = frozenset({"normal", "0", "false"})
+
+
+class Stretch(NamedTuple):
+    """A label for the Unix times from ``since`` up to, but not including, ``before``."""
+
+    since: float
+    before: float
+    label: str
+
+    @property
+    def is_normal(self) -> bool:
+        """Whether the label declares the stretch free of faults."""
+        return self.label.lower() in _NORMAL
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Recording:
+    """What is known about one machine.
+
+    Attributes:
+        readings: an array of `READING` for each channel's name, in any order.
+        stretches: alarms and labels. A later one overrides an earlier one.
+    """
+
+    readings: dict[str, Array] = field(default_factory=dict)
+    stretches: list[Stretch] = field(default_factory=list)

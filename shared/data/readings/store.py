@@ -1,0 +1,193 @@
+"""The readings that a device has received, in an SQLite file that only its account can read.
+
+The file holds readings and not windows, so a new model may change window, horizon and period. Each write appends one
+packed row per channel, which touches few pages of the flash.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from fleetfed.shared.data.readings.recording import ALARM, READING, Recording, Stretch
+from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.system.database import WrongSchemaError, open_database, storage_errors, transaction
+
+_log = logging.getLogger(__name__)
+
+VERSION: Final = 1
+SCHEMA: Final = """
+CREATE TABLE readings (
+    id INTEGER PRIMARY KEY, machine TEXT NOT NULL, channel TEXT NOT NULL, unit TEXT NOT NULL,
+    earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL
+);
+CREATE TABLE stretches (
+    id INTEGER PRIMARY KEY, machine TEXT NOT NULL, since REAL NOT NULL, until REAL NOT NULL, label TEXT NOT NULL
+);
+CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL);
+"""
+_SUFFIXES: Final = ("", "-wal", "-shm")
+
+
+@dataclass(slots=True)
+class Changes:
+    """What to store about one machine.
+
+    Attributes:
+        readings: new readings, as in `Recording`.
+        stretches: new labels and alarms. An alarm replaces a stored one that begins at the same time.
+        state: what the machine's results must remember across a restart.
+    """
+
+    readings: dict[str, Array] = field(default_factory=dict)
+    stretches: list[Stretch] = field(default_factory=list)
+    state: bytes = b""
+
+
+class ReadingStore:
+    """Writes the file, for one process at a time. A corrupt file is replaced by an empty one.
+
+    Args:
+        path: the file.
+        units: the unit of each channel.
+        most_bytes: the size beyond which the oldest readings are deleted.
+
+    Raises:
+        StorageError: the file cannot be used. All methods raise this.
+    """
+
+    def __init__(self, path: Path, units: Mapping[str, str], *, most_bytes: int) -> None:
+        self._path, self._units, self._most_bytes = path, units, most_bytes
+        try:
+            self._db = self._open()
+        except WrongSchemaError:
+            raise
+        except CorruptStateError as error:
+            _log.error("the stored readings and labels are lost, and the device collects new ones: %s", error)
+            for suffix in _SUFFIXES:
+                Path(f"{path}{suffix}").unlink(missing_ok=True)
+            self._db = self._open()
+
+    def _open(self) -> sqlite3.Connection:
+        pragmas = ("secure_delete = ON", "cache_size = 64", "journal_size_limit = 4194304")
+        return open_database(self._path, schema=SCHEMA, version=VERSION, pragmas=pragmas)
+
+    def close(self) -> None:
+        """Close the file."""
+        self._db.close()
+
+    def machines(self) -> dict[str, bytes]:
+        """Return the `Changes.state` of each machine."""
+        with storage_errors(self._path):
+            return dict(self._db.execute("SELECT name, state FROM machines"))
+
+    def count_labels(self, machine: str) -> int:
+        """Return the number of a machine's labels."""
+        query = "SELECT count(*) FROM stretches WHERE machine = ? AND label != ?"
+        with storage_errors(self._path):
+            return int(self._db.execute(query, (machine, ALARM)).fetchone()[0])
+
+    def recent(self, machine: str, since: float) -> dict[str, Array]:
+        """Return a machine's readings from a Unix time on, by channel."""
+        with storage_errors(self._path):
+            return _readings(self._db, machine, self._units, since)
+
+    def write(self, changes: Mapping[str, Changes]) -> None:
+        """Store the changes of all machines at once, so that no reading is visible without its alarm."""
+        with storage_errors(self._path), transaction(self._db):
+            for machine, each in changes.items():
+                self._write(machine, each)
+            while self._used_bytes() > self._most_bytes:
+                oldest = "SELECT min(id) + (max(id) - min(id)) / 50 FROM readings"
+                if not self._db.execute(f"DELETE FROM readings WHERE id <= ({oldest})").rowcount:  # noqa: S608
+                    break
+
+    def _write(self, machine: str, changes: Changes) -> None:
+        for channel, readings in changes.readings.items():
+            times = readings["time"]
+            self._db.execute(
+                "INSERT INTO readings (machine, channel, unit, earliest, latest, packed) VALUES (?, ?, ?, ?, ?, ?)",
+                (machine, channel, self._units[channel], times.min(), times.max(), readings.tobytes()),
+            )
+        for stretch in changes.stretches:
+            if stretch.label == ALARM:
+                same = "DELETE FROM stretches WHERE machine = ? AND since = ? AND label = ?"
+                self._db.execute(same, (machine, stretch.since, ALARM))
+            insert = "INSERT INTO stretches (machine, since, until, label) VALUES (?, ?, ?, ?)"
+            self._db.execute(insert, (machine, *stretch))
+        upsert = "INSERT INTO machines (name, state) VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET state = ?"
+        self._db.execute(upsert, (machine, changes.state, changes.state))
+
+    def _used_bytes(self) -> int:
+        query = "SELECT (page_count - freelist_count) * page_size FROM "
+        return int(self._db.execute(query + "pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0])
+
+    def forget(self, before: float) -> None:
+        """Erase everything from before a Unix time, and the machines of which no reading is left."""
+        with storage_errors(self._path):
+            changes = self._db.total_changes
+            with transaction(self._db):
+                self._db.execute("DELETE FROM readings WHERE latest < ?", (before,))
+                partly_old = self._db.execute("SELECT id FROM readings WHERE earliest < ?", (before,)).fetchall()
+                for (number,) in partly_old:
+                    self._shorten(number, before)
+                self._db.execute("DELETE FROM machines WHERE name NOT IN (SELECT DISTINCT machine FROM readings)")
+                self._db.execute("DELETE FROM stretches WHERE until <= (SELECT min(earliest) FROM readings)")
+                self._db.execute("DELETE FROM stretches WHERE machine NOT IN (SELECT name FROM machines)")
+            if self._db.total_changes != changes:
+                # The log still holds the old pages.
+                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def _shorten(self, number: int, before: float) -> None:
+        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
+        kept = _unpack(packed, before).tobytes()
+        self._db.execute("UPDATE readings SET earliest = ?, packed = ? WHERE id = ?", (before, kept, number))
+
+
+@contextmanager
+def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)) as db:
+            db.execute("BEGIN")
+            yield db
+    except sqlite3.Error as error:
+        raise DataError(DataProblem.MISSING, f"{path}: {error}. If this lasts, restart the device") from error
+
+
+def list_machines(path: Path) -> list[str]:
+    """Return the names of the machines in a store, which need not exist. Raise `DataError` if it is unreadable."""
+    if not path.exists():
+        return []
+    with _snapshot(path) as db:
+        return [name for (name,) in db.execute("SELECT name FROM machines ORDER BY name")]
+
+
+def read_recording(path: Path, machine: str, units: Mapping[str, str]) -> Recording:
+    """Return a machine's readings that have the right unit. Raise `DataError` if the store is unreadable."""
+    alarms_first = "SELECT since, until, label FROM stretches WHERE machine = ? ORDER BY label != ?, id"
+    with _snapshot(path) as db:
+        stretches = [Stretch(*row) for row in db.execute(alarms_first, (machine, ALARM))]
+        return Recording(_readings(db, machine, units, 0.0), stretches)
+
+
+def _readings(db: sqlite3.Connection, machine: str, units: Mapping[str, str], since: float) -> dict[str, Array]:
+    found = {channel: bytearray() for channel in units}
+    query = "SELECT channel, unit, packed FROM readings WHERE machine = ? AND latest >= ? ORDER BY id"
+    for channel, unit, packed in db.execute(query, (machine, since)):
+        if units.get(channel) == unit:
+            found[channel] += packed
+    return {channel: _unpack(found.pop(channel), since) for channel in units}
+
+
+def _unpack(packed: bytes | bytearray, since: float) -> Array:
+    readings = np.frombuffer(packed, READING, count=len(packed) // READING.itemsize)
+    kept: Array = readings[readings["time"] >= since]
+    return kept

@@ -1,0 +1,38 @@
+"""Recognize a sensor that repeats one value for much longer than it usually does."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.arrays import Array
+
+_FEWEST_CHANGES: Final = 20
+"""A channel with fewer changes may be a switch or a set point, and is never stuck."""
+_USUAL: Final = 3
+"""A pause that occurred this often is usual, such as that of a machine that stands still at night."""
+_FACTOR: Final = 4
+
+
+def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tuple[int, NDArray[np.bool_]]:
+    """Return after how many equal rows a channel is stuck, or 0 for never, and in which rows it was.
+
+    Args:
+        values: the channel's consecutive values, shape (n,). Missing ones are NaN.
+        window: the rows of a window. A shorter pause never counts.
+        is_declared: the rows that the owner has labeled as normal or with a class. Their pauses are usual.
+    """
+    is_known = np.isfinite(values)
+    is_stuck = np.zeros(len(values), np.bool_)
+    changes = np.flatnonzero(np.diff(values[is_known])) + 1
+    if len(changes) < _FEWEST_CHANGES:
+        return 0, is_stuck
+    pauses = np.diff(changes, prepend=0, append=is_known.sum()).astype(np.intp)
+    # The last pause has not ended, and must not raise its own limit.
+    usual = np.sort(pauses[:-1])[-_USUAL]
+    declared = np.add.reduceat(is_declared[is_known], np.insert(changes, 0, 0), dtype=np.intp).max()
+    limit = max(window, _FACTOR * int(max(usual, declared)))
+    is_stuck[is_known] = np.repeat(pauses >= limit, pauses)
+    return limit, is_stuck

@@ -1,0 +1,125 @@
+"""The owner's settings that say where a model's channels come from. This module does not import NumPy."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.schema import Length, Range
+
+MOST_MACHINES: Final = 32
+"""The number of machines that one device serves."""
+_Text = Annotated[str, Length(0, 500)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorBroker:
+    """The broker that the sensors publish to. It never sees the fleet's credentials.
+
+    Attributes:
+        host: The host name or address of the sensors' broker.
+        port: Its TCP port. 0 selects 1883, or 8883 with TLS.
+        tls: Whether to use TLS.
+        ca: The PEM file with the trusted CA certificates. Defaults to this machine's certificate authorities.
+        username: The MQTT user name.
+        password_file: The file that contains the MQTT password.
+    """
+
+    host: Annotated[str, Length(1, 253)]
+    port: Annotated[int, Range(0, 65535)] = 0
+    tls: bool = False
+    ca: Path | None = None
+    username: _Text = ""
+    password_file: Path | None = None
+
+    def __post_init__(self) -> None:
+        if "/" in self.host or "@" in self.host or self.host.count(":") == 1:
+            raise ConfigError("`host` must be a host name or an address. Set `port` and `username` separately")
+        if self.ca and not self.tls:
+            raise ConfigError("`ca` needs tls = true")
+        if self.password_file and not self.username:
+            raise ConfigError("`password_file` needs a `username`")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChannelSource:
+    """Where one channel's readings come from.
+
+    Attributes:
+        topic: The MQTT topic, or the sensor's name in a long table. One ``+`` stands for the name of a machine.
+        field: The value's place in a message or a log's record, such as ``DS18B20.Temperature``.
+        time: The place of the reading's time. A message defaults to its arrival.
+        unit: The unit after ``scale`` and ``offset``. It must be the model's.
+        scale, offset: The conversion ``value * scale + offset``.
+    """
+
+    topic: _Text = ""
+    field: _Text = ""
+    time: _Text = ""
+    unit: _Text = ""
+    scale: Annotated[float, Range(-1e15, 1e15)] = 1.0
+    offset: Annotated[float, Range(-1e15, 1e15)] = 0.0
+
+    def __post_init__(self) -> None:
+        wildcards = self.topic.split("/").count("+")
+        if "#" in self.topic or wildcards > 1 or wildcards != self.topic.count("+") or not self.topic.isprintable():
+            raise ConfigError(f"topic {self.topic!r} is invalid. It may have one level that is +, and no #")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorConfig:
+    """The ``[data.sensors]`` table (docs/how-to/sensors.md).
+
+    Attributes:
+        broker: The sensors' broker. Without it, ``data.path`` is a log of readings.
+        channels: The source of each of the model's channels (docs/how-to/sensors.md).
+        results: The beginning of this device's topics for results, labels and status. Defaults to ``fleetfed/`` and
+            the device's ID.
+        keep_days: The number of days for which readings from topics are stored.
+    """
+
+    broker: SensorBroker | None = None
+    channels: dict[str, ChannelSource] = dataclasses.field(default_factory=dict)
+    results: _Text = ""
+    keep_days: Annotated[float, Range(0.01, 3650.0)] = 28.0
+
+    def __post_init__(self) -> None:
+        if "+" in self.results or "#" in self.results or not self.results.isprintable():
+            raise ConfigError(f"results {self.results!r} must have no wildcard. The machine's name is appended to it")
+        if self.results and self.broker is None:
+            raise ConfigError("`results` needs `broker`. A log trains a model, but gives no results")
+        if self.broker is not None and not self.channels:
+            raise ConfigError('`broker` needs channels, such as channels.flow = { topic = "pump/flow", unit = "l/s" }')
+        for name, source in self.channels.items():
+            if self.broker is not None and not source.topic:
+                raise ConfigError(f"channels.{name} needs a `topic`")
+            if self.has_wildcard and "+" not in source.topic:
+                raise ConfigError(f"the topic of channels.{name} needs a +, because another channel's topic has one")
+
+    @property
+    def has_wildcard(self) -> bool:
+        """Whether the topics name several machines. Otherwise, the only machine has the empty name."""
+        return any("+" in source.topic for source in self.channels.values())
+
+    @property
+    def keep_seconds(self) -> float:
+        """The age beyond which readings are deleted."""
+        return 86_400 * self.keep_days
+
+    def find_mismatch(self, units: Mapping[str, str]) -> str:
+        """Return why these settings cannot supply a model's channels in these units, or an empty string."""
+        for name, unit in units.items():
+            source, setting = self.channels.get(name), f"data.sensors.channels.{name}"
+            # A log has defaults for everything.
+            if self.broker is None and (source is None or not source.unit):
+                continue
+            if source is None:
+                return f'the model needs the channel {name}. Add {setting} = {{ topic = "…", unit = "{unit}" }}'
+            if source.unit != unit:
+                remedy = "Set it, and convert the readings with `scale` and `offset` if they have another unit"
+                return f'the model takes {name} in "{unit}", but {setting}.unit is "{source.unit}". {remedy}'
+        return ""

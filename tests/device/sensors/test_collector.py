@@ -1,0 +1,239 @@
+"""Messages become stored readings, releases and results, with a real store and runtime on a virtual clock."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.asyncapi import documented
+from fleetfed_testing.device_site import digest
+from fleetfed_testing.pumps import START, WINDOW, model, rows, scaled, windows_of
+from fleetfed_testing.small_models import decision_for
+
+from fleetfed.device import CurrentModel
+from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
+from fleetfed.device.sensors import buffer, messages
+from fleetfed.device.sensors.collector import Collector
+from fleetfed.device.serving.release import Releases
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.models.builder import BuiltModel
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.store import ReadingStore
+from fleetfed.shared.data.readings.windows import Grid
+from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.mqtt.message import Message
+
+UNITS = {"flow": "l/min", "current": "A"}
+SENSORS = SensorConfig(
+    broker=SensorBroker(host="none"),
+    channels={name: ChannelSource(topic="plant/+", time="time", unit=unit) for name, unit in UNITS.items()},
+)
+FAULT = np.array([0.9, 1])
+
+
+class Device:
+    def __init__(self, directory: Path) -> None:
+        data = DataConfig(sensors=SENSORS)
+        self.config = DeviceConfig(identity=directory, state=directory, broker=DeviceEndpoint(host="none"), data=data)
+        trainer = TfliteTrainer(self.config)
+        self.releases = Releases(ReleaseConfig(tolerance=100), directory / "release", trainer, lambda _: None)
+        self.current = CurrentModel(directory / "release")
+        self.now, self.version, self.path = START, 0, directory / "readings.db"
+        self.series: Any = model().card.series
+        self.start()
+
+    def start(self, most_bytes: int = 1 << 26) -> None:
+        self.store = ReadingStore(self.path, UNITS, most_bytes=most_bytes)
+        self.collector = Collector(SENSORS, self.store, "out/+/label", self.now)
+        self.collector.use([(self.series, WINDOW)], self.now)
+
+    def restart(self, **changes: Any) -> None:
+        self.collector.save(self.now)
+        self.store.close()
+        self.start(**changes)
+
+    def send(self, topic: str, **content: Any) -> None:
+        self.collector.on_message(Message(topic, json.dumps(content).encode(), False, 0), self.now)
+
+    def run(self, values: Any, name: str = "p1") -> Any:
+        """Publish a row in each second, and return the last result."""
+        for flow, current in values.tolist():
+            self.now += 1
+            self.send(f"plant/{name}", time=self.now, flow=flow, current=current)
+            machine = self.collector.machines[name]
+            (window,) = Grid(self.series, machine.recent(self.now)).windows(np.array([self.now]), WINDOW)
+            loaded = self.current.latest() if self.version else None
+            result = machine.monitor.result(self.now, window, self.series, loaded)
+        return documented("sensorResult", messages.encode(result))
+
+    def release(self, built: BuiltModel) -> None:
+        self.collector.save(self.now)
+        self.version, self.series = self.version + 1, built.card.series
+        held = HeldModel(version=self.version, sha256=digest(built.data), card=bytes(16))
+        path = built.save(self.config.state)
+        self.releases.release(held, built.card, path, bool, decision=decision_for(held))
+
+    def calibrate(self) -> None:
+        self.collector.save(self.now)
+        self.releases.recalibrate(bool)
+
+    def examples(self, kind: str = "detector") -> dataset.Dataset:
+        self.collector.save(self.now)
+        return dataset.load(self.config.data, model(kind).card)
+
+
+@pytest.fixture
+def device(tmp_path: Path) -> Iterator[Device]:
+    made = Device(tmp_path)
+    yield made
+    made.store.close()
+
+
+@pytest.fixture
+def watching(device: Device) -> Device:
+    assert device.run(rows(250))["state"] == "learning"
+    device.release(scaled(model(), 0))
+    return device
+
+
+def test_a_score_is_the_models_output_for_the_window_that_trains(watching: Device) -> None:
+    watching.release(model())
+    (own,) = watching.examples().statistics
+    result = watching.run(rows(3, seed=1))
+    found = watching.current.anomaly(watching.examples().x[-1], machine="p1")
+    assert (result["score"], result["alarm"]) == (found.error / found.threshold, False)
+    assert watching.current.about["machines"]["p1"]["anomaly"]["std"] == own.std.tolist()
+
+
+def test_a_forecast_and_a_class_need_no_history(device: Device) -> None:
+    values = rows(WINDOW)
+    device.release(model("forecaster"))
+    result = device.run(values)
+    assert list(result["forecast"].values()) == device.current.predict(values).tolist()
+    assert result["forecast_time"] == messages.iso_time(device.now + 2)
+    device.release(model("classifier"))
+    assert device.run(values)["label"] == device.current.classify(values)
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf, -127])
+def test_an_application_gets_no_class_for_a_dead_sensor(device: Device, bad: float) -> None:
+    device.release(model("classifier"))
+    values = rows(WINDOW)
+    values[3, 0] = bad
+    for method in (device.current.classify, device.current.predict):
+        with pytest.raises(ConfigError, match="check the sensor"):
+            method(values)
+
+
+def test_a_new_machine_is_learning_until_it_has_statistics_of_its_own(watching: Device) -> None:
+    for count, state in ((150, "learning"), (80, "ok")):
+        watching.run(rows(count, size=20, seed=count), "p2")
+        watching.calibrate()
+        assert watching.run(rows(1, size=20), "p2")["state"] == state
+    assert watching.run(rows(WINDOW, size=20) * FAULT, "p2")["alarm"]
+    assert not watching.run(rows(WINDOW))["alarm"]
+
+
+def test_an_alarm_outlasts_releases_and_restarts_until_it_is_declared_normal(watching: Device) -> None:
+    began = watching.now
+    assert watching.run(rows(200, seed=1) * FAULT)["channel"] == "flow"
+    watching.restart()
+    watching.release(model())
+    assert watching.examples().x[..., 0].min() > 95
+    result = watching.run(rows(1, seed=2) * FAULT)
+    assert (result["state"], result["alarm"], result["version"]) == ("ok", True, 2)
+    watching.send("out/p1/label", label="normal", since=began)
+    watching.calibrate()
+    assert not watching.run(rows(1, seed=3) * FAULT)["alarm"]
+
+
+def test_a_release_that_would_miss_the_fault_does_not_end_its_alarm(watching: Device) -> None:
+    watching.run(rows(20, seed=1) * FAULT)
+    about: dict[str, Any] = dict(watching.current.about, version=2)
+    about["machines"]["p1"]["anomaly"]["threshold"] = 1e6
+    watching.releases.directory.put(watching.current.path, model().card.encode(), about)
+    watching.restart()
+    assert watching.run(rows(20, seed=2) * FAULT)["alarm"]
+    assert not watching.run(rows(WINDOW))["alarm"]
+
+
+def test_an_alarm_outlasts_the_normal_readings(watching: Device) -> None:
+    watching.run(rows(20, seed=1) * FAULT)
+    watching.now += 29 * 86_400
+    watching.run(rows(300, seed=2) * FAULT)
+    watching.collector.save_if_due(watching.now)
+    watching.release(model())
+    assert watching.run(rows(1) * FAULT)["score"] > 1
+
+
+def test_a_release_renews_the_statistics(watching: Device) -> None:
+    watching.run(rows(250, size=100.4, seed=1))
+    watching.release(model())
+    assert watching.current.latest().about["machines"]["p1"]["anomaly"]["mean"][0] == pytest.approx(100.2, abs=0.15)
+
+
+@pytest.mark.parametrize(("current", "state"), [(np.nan, "missing"), (85, "missing"), (10, "stuck")])
+def test_a_faulty_sensor_is_named_and_never_normal(watching: Device, current: float, state: str) -> None:
+    values = rows(WINDOW, seed=1)
+    values[:, 1] = current
+    watching.run(values[:5])
+    watching.restart()
+    result = watching.run(values[5:])
+    assert (result["state"], result["channels"], "alarm" in result) == (state, ["current"], False)
+    assert watching.run(rows(WINDOW))["state"] == "ok"
+
+
+def test_a_label_that_arrives_later_trains_a_classifier(device: Device) -> None:
+    device.run(rows(50))
+    device.send("out/p1/label", label="worn", since=messages.iso_time(START + 11), before=START + 21)
+    found = device.examples("classifier")
+    assert (found.x.tolist(), found.y.tolist()) == (windows_of(rows(50)[10:20]).tolist(), [1] * 3)
+
+
+def test_a_flood_is_bounded_and_costs_no_other_machine(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(buffer, "BURST", 50)
+    device.run(rows(5))
+    for number in range(100):
+        device.send("plant/fast", time=device.now - number / 1000, flow=1, current=1)
+        device.send("plant/old", time=device.now - number, flow=1, current=1)
+        device.send(f"plant/{number}", time=device.now, flow=1, current=1)
+    device.run(rows(95))
+    device.collector.save(device.now)
+    assert [len(device.store.recent(name, 0)["flow"]) for name in ("fast", "old", "p1")] == [1, 50, 100]
+    assert {cause: n for (_, cause), n in device.collector.skipped.items()} == {"flood": 50, "too_many_machines": 71}
+
+
+def test_old_readings_and_their_machine_are_erased_from_a_private_file(device: Device) -> None:
+    device.run(rows(10), "secret-pump")
+    device.now += 29 * 86_400
+    device.run(rows(10))
+    device.collector.save_if_due(device.now)
+    assert list(device.collector.machines) == ["p1"]
+    for path in device.path.parent.glob("readings.db*"):
+        assert (b"secret-pump" in path.read_bytes(), path.stat().st_mode & 0o077) == (False, 0)
+
+
+def test_a_full_store_keeps_the_newest_readings(device: Device) -> None:
+    device.restart(most_bytes=50_000)
+    for device.now in range(START, START + 5000):
+        device.send("plant/p1", time=device.now, flow=1, current=1)
+        device.collector.save_if_due(device.now)
+    device.restart()
+    times = device.store.recent("p1", 0)["flow"]["time"]
+    assert (times[0] > START + 3000, times[-1]) == (True, device.now)
+    assert device.path.stat().st_size < 80_000
+
+
+def test_a_corrupt_store_is_replaced(device: Device, caplog: pytest.LogCaptureFixture) -> None:
+    device.store.close()
+    device.path.write_bytes(b"junk" * 2000)
+    device.start()
+    device.run(rows(10))
+    assert (len(device.examples()), "are lost" in caplog.text) == (3, True)

@@ -1,0 +1,78 @@
+"""Payloads of common publishers become readings, and anything else is counted."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from fleetfed_testing.pumps import START, WINDOW, model
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fleetfed.device.sensors.decoder import Decoder, decode_label
+from fleetfed.shared.data.readings.payloads import SkippedError
+from fleetfed.shared.data.sensor_config import ChannelSource, SensorConfig
+from fleetfed.shared.mqtt.message import Message
+
+TELEGRAF: dict[str, Any] = {"field": "fields.flow", "time": "timestamp"}
+
+
+def decode(payload: str | bytes, *, topic: str = "a/p1/b", retain: bool = False, **source: Any) -> Any:
+    decoder, series = (
+        Decoder(SensorConfig(channels={"flow": ChannelSource(topic="a/+/b", **source)})),
+        model().card.series,
+    )
+    assert series
+    decoder.use([(series, WINDOW)])
+    message = Message(topic, payload.encode() if isinstance(payload, str) else payload, retain, 0)
+    readings = [(each.time - START, each.value) for each in decoder.readings(message, START)]
+    return [*readings, *(cause for _, cause in decoder.skipped)]
+
+
+@pytest.mark.parametrize(
+    ("payload", "source", "expected"),
+    [
+        ("21.5\n", {}, (0, 21.5)),
+        ("ON", {}, (0, 1)),
+        ("50", {"scale": 0.5, "offset": -5.0}, (0, 20)),
+        ('{"flow": 7, "last_seen": "2030-03-17T18:46:30+01:00"}', {"time": "last_seen", "retain": True}, (-10, 7)),
+        ('{"Time": "2030-03-17T17:46:30", "ENERGY": {"Power": [1, 2]}}', {"field": "ENERGY.Power.1"}, (0, 2)),
+        ('{"fields": {"flow": 3}, "name": "pump", "timestamp": 1899999990}', TELEGRAF, (-10, 3)),
+        ('{"metrics": [{"fields": {"flow": 3}, "timestamp": 1899999990000}]}', TELEGRAF, (-10, 3)),
+        ('pump,host=a\\ b note="x, flow=9",flow=3i 1899999990000000000\n', TELEGRAF, (-10, 3)),
+        pytest.param("1" * 70_000, {}, "too_large", id="large"),
+        pytest.param("[" * 60_000, {}, "not_json", id="deep"),
+        pytest.param('a b="' * 13_000, {}, "not_json", id="quotes"),
+        (b"\xff\xfe", {"field": "flow"}, "not_json"),
+        ('{"other": 1}', {}, "no_field"),
+        *((each, {}, "not_a_number") for each in ("nan", "", "1e999", '{"flow": null}', '{"flow": [1]}', "unknown")),
+        ("1", {"retain": True}, "retained"),
+        *(
+            (f'{{"flow": 1, "t": {each}}}', {"time": "t"}, "bad_time")
+            for each in ('"2030-03-17T17:46:30"', 12, START + 61, START - 29 * 86_400, "NaN", "{}")
+        ),
+        ("-127", {}, "out_of_range"),
+        ("1", {"topic": "a/\x1b[2J/b"}, "bad_machine"),
+    ],
+)
+def test_a_payload_gives_its_reading_or_one_cause(payload: str, source: Any, expected: Any) -> None:
+    assert decode(payload, **source) == [expected]
+
+
+@pytest.mark.parametrize("topic", ["a/b", "a/p/q/b", "x/p1/b", "a/p1/b/c"])
+def test_another_topic_is_not_the_channels(topic: str) -> None:
+    assert decode("1", topic=topic) == []
+
+
+@given(st.binary() | st.text('{}[]":, =\\019e-.fieldsow\n'))
+def test_no_payload_raises_or_goes_uncounted(payload: str | bytes) -> None:
+    assert decode(payload, **TELEGRAF)
+
+
+@pytest.mark.parametrize(
+    "payload",
+    ["[]", "normal", '{"label": "a"}', '{"label": "", "since": 1}', '{"label": "a", "since": 1, "until": 2}'],
+)
+def test_an_invalid_label_is_skipped(payload: str) -> None:
+    with pytest.raises(SkippedError):
+        decode_label(Message("label", payload.encode(), False, 0), START)

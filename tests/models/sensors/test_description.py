@@ -1,0 +1,114 @@
+"""The built-in models learn from a directory of logs, and a wrong description gets a clear error."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.pumps import CHANNELS, WINDOW, describe, model, rows, windows_of, write_log
+
+import fleetfed
+from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
+from fleetfed.models.export.compare import predict
+from fleetfed.models.export.inference import make_inference_file
+from fleetfed.models.sensors import description
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.interpreter import Model
+
+SIZES = (20, 30, 75, 120, 200)
+
+
+def train(directory: Path, kind: str, values: Any, labels: Any = None, rounds: int = 4, **settings: Any) -> Any:
+    for size in SIZES:
+        write_log(directory / f"logs/{size}.csv", values(size), labels)
+    settings.setdefault("policy", {"exact_statistics": False})
+    return fleetfed.simulate(describe(directory, kind), directory / "logs", rounds, progress=False, **settings)
+
+
+def test_a_detector_finds_a_small_fault_on_pumps_of_any_size(tmp_path: Path) -> None:
+    run = train(tmp_path, "detector", lambda size: rows(300, size, seed=size))
+    for size in SIZES:
+        new, log = windows_of(rows(100, size)), tmp_path / f"logs/{size}.csv"
+        assert run.anomaly(new, normal=log).is_anomaly.mean() < 0.05
+        faulty = run.anomaly(new * [1, 0.9], normal=log)
+        assert (faulty.is_anomaly.all(), set(faulty.channel)) == (True, {1})
+    with pytest.raises(ConfigError, match="Use anomaly"):
+        run.predict(new)
+
+
+def test_a_forecaster_beats_the_last_value_in_every_channel_of_a_new_pump(tmp_path: Path) -> None:
+    def cycle(size: float) -> Any:
+        return np.array([size, size / 10]) * (1 + 0.05 * np.sin(np.arange(500)[:, None] / [3, 5] + size))
+
+    run, new = train(tmp_path, "forecaster", cycle), cycle(50)
+    x, y = windows_of(new[:-2]), new[WINDOW + 1 :]
+    assert (abs(run.predict(x) - y).mean(0) < 0.6 * abs(x[:, -1] - y).mean(0)).all()
+
+
+def wearing(size: float) -> Any:
+    values = rows(600, size, seed=int(size))
+    values[300:, 1] *= np.random.default_rng(1).normal(1, 0.1, 300)
+    return values
+
+
+LABELS = ["normal"] * 300 + ["worn"] * 300
+
+
+def test_a_classifier_learns_the_labels_of_the_logs(tmp_path: Path) -> None:
+    run = train(tmp_path, "classifier", wearing, LABELS, rounds=6)
+    assert run.evaluate(write_log(tmp_path / "new.csv", wearing(90), LABELS))["accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("kind", description.BUILT_IN)
+def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(tmp_path: Path, kind: str) -> None:
+    built, x = description.build(describe(tmp_path, kind), seed=5), windows_of(rows(12))
+    assert built.card == model(kind).card
+    assert is_untrained(built.data, built.card)
+    with Model(built.data, built.card) as runtime:
+        np.testing.assert_allclose(predict(make_inference_file(built.data), x), runtime.infer(x), rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", description.BUILT_IN)
+def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str) -> None:
+    policy, privacy = {"exact_statistics": False, "privacy": {}}, {"epsilon": 8, "participations": 2}
+    run = train(tmp_path, kind, wearing, LABELS, rounds=2, policy=policy, privacy=privacy, weight_cap=1)
+    assert [row["contributors"] for row in run.history] == [5, 5]
+    assert 0 < run.history[-1]["epsilon"] <= 8
+
+
+@pytest.mark.filterwarnings("ignore:mine.tflite was imported")
+def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> None:
+    (tmp_path / "mine.tflite").write_bytes(make_inference_file(model().data))
+    assert fleetfed.build(tmp_path / "mine.tflite", standardize="device").card.scales_on_device
+    with pytest.raises(ConfigError, match="needs an autoencoder"):
+        fleetfed.build(model("forecaster").save(tmp_path), standardize="device")
+
+
+def test_a_users_file_takes_the_same_description(tmp_path: Path) -> None:
+    (tmp_path / "mine.tflite").write_bytes(make_inference_file(model("forecaster").data))
+    path = describe(tmp_path, "forecaster")
+    path.write_text(path.read_text().replace('"forecaster"', '"mine.tflite"'))
+    card = description.build(path).card
+    assert (card.series, card.output.forecasts) == (model("forecaster").card.series, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('model = "detecter"', "must be detector, forecaster"),
+        ('model = "forecaster"', "needs `horizon`"),
+        ('model = "classifier"', "needs `classes`"),
+        ('model = "detector"\nchannels.a = { range = [1, 0] }', "must rise"),
+        ('model = "detector"\nchannels.a = { range = [0, 1], max_gap = 0.5 }', "max_gap of channel a"),
+        ('model = "detector"\nchannels.a = { range = [0, 1], topic = "a" }', "channels.a.topic"),
+        ('model = "pumps.tflite"\nchannels.a = { range = [0, 1] }', r"shape \(window, 3\)"),
+    ],
+)
+def test_a_wrong_description_is_rejected(tmp_path: Path, text: str, error: str) -> None:
+    model().save(tmp_path)
+    (tmp_path / "wrong.toml").write_text(f"period = 1\n{text}{CHANNELS}")
+    with pytest.raises(ConfigError, match=error):
+        description.build(tmp_path / "wrong.toml")

@@ -1,0 +1,56 @@
+"""Which windows of a recording train."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.pumps import START, model, rows, windows_of
+
+from fleetfed.shared.data.readings.examples import MachineExamples, choose
+from fleetfed.shared.data.readings.payloads import Skipped
+from fleetfed.shared.data.readings.recording import ALARM, READING, Recording, Stretch
+
+VALUES = rows(100)
+
+
+def examples(kind: str, *labels: Any, values: Any = VALUES, times: Any = None, most: int = 1000) -> MachineExamples:
+    times = START + (np.arange(len(values)) if times is None else times)
+    columns = zip(("flow", "current"), values.T, strict=True)
+    readings = {name: np.array(list(zip(times, column, strict=True)), READING) for name, column in columns}
+    stretches = [Stretch(START + since, START + before, label) for since, before, label in labels]
+    return choose(Recording(readings, stretches), model(kind).card, most, Skipped())
+
+
+def test_a_forecasters_target_is_the_row_after_the_horizon() -> None:
+    found = examples("forecaster")
+    np.testing.assert_array_equal(found.x, windows_of(VALUES[:-2]))
+    np.testing.assert_array_equal(found.y, VALUES[9:])
+
+
+def test_a_reading_holds_for_the_longest_gap_and_no_window_spans_a_longer_one() -> None:
+    found = examples("detector", times=np.r_[np.arange(50), 10**9 + np.arange(50)])
+    held = VALUES[[*range(50), 49, 49, 49]]
+    np.testing.assert_array_equal(found.x, np.r_[windows_of(held), windows_of(VALUES[50:])])
+
+
+@pytest.mark.parametrize("label", [ALARM, "leak", "1"])
+def test_an_alarm_or_a_fault_stays_out_until_it_is_declared_normal(label: str) -> None:
+    without = np.r_[windows_of(VALUES[:40]), windows_of(VALUES[60:])]
+    np.testing.assert_array_equal(examples("detector", (40, 60, label)).x, without)
+    np.testing.assert_array_equal(examples("detector", (40, 60, label), (30, 70, "normal")).x, windows_of(VALUES))
+
+
+def test_a_classifier_gets_windows_within_one_label_and_all_those_of_a_rare_class() -> None:
+    found = examples("classifier", (0, 80, "normal"), (80, 90, "worn"), most=20)
+    assert found.y.tolist() == [0] * 17 + [1] * 3
+    np.testing.assert_array_equal(found.x[-3:], windows_of(VALUES[80:90]))
+
+
+def test_a_stuck_sensor_stays_out_unless_its_pause_is_usual_or_declared_normal() -> None:
+    values = VALUES.copy()
+    values[80:, 0] = 100
+    np.testing.assert_array_equal(examples("detector", values=values).x, windows_of(values[:80]))
+    assert examples("detector", (80, 100, "normal"), values=values).available == 93
+    assert examples("detector", values=np.tile(values, (4, 1))).stuck_after == [80, 8]
