@@ -69,8 +69,9 @@ def step_cost(model: Path) -> dict[str, float]:
 def losses_on_one_batch(path: Path) -> tuple[float, float]:
     """Return the loss on random examples before and after ten steps with the optimizer that the import chose."""
     card = as_run(path).card
-    assert card.optimizer is not None
-    (x, y), optimizer = random_examples(card, card.batch, 0), Adam(lr=card.optimizer.learning_rate)
+    rate = card.optimizer and card.optimizer.learning_rate
+    assert isinstance(rate, float)
+    (x, y), optimizer = random_examples(card, card.batch, 0), Adam(lr=rate)
     with Model(path, card) as model:
         losses = [model.train_epoch(x, y, optimizer=optimizer, order=np.arange(card.batch)) for _ in range(11)]
     return losses[0], losses[-1]

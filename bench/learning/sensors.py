@@ -122,12 +122,11 @@ def train_alone(start: fleetfed.Run, arrays: Any, seed: int) -> fleetfed.Run:
     training, _ = dataset.split(dataset.load(DataConfig(), start.card, arrays=arrays), holdout=0.2, seed=0)
     x, y = training.batch(np.arange(len(training)))
     file, rng = bytearray(start.model), np.random.default_rng(seed)
-    assert start.card.optimizer is not None
+    rate = start.card.optimizer and start.card.optimizer.learning_rate
+    assert isinstance(rate, float)
     with Model(start.model, start.card) as model:
         for _ in range(ROUNDS):
-            model.train_epoch(
-                x, y, optimizer=Adam(lr=start.card.optimizer.learning_rate), order=rng.permutation(len(x))
-            )
+            model.train_epoch(x, y, optimizer=Adam(lr=rate), order=rng.permutation(len(x)))
         write_weights(file, start.card.table, model.get_weights())
     return replace(start, model=bytes(file))
 
@@ -191,7 +190,8 @@ def main() -> int:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--fleet-only", action="store_true")
-    options, met = parser.parse_args(), []
+    options = parser.parse_args()
+    met: list[bool] = []
     warnings.simplefilter("ignore")
     with tempfile.TemporaryDirectory() as name:
         directory, file, gap = Path(name), Path(name, "model.toml"), f", max_gap = {ROOM_GAP}"

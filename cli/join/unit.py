@@ -37,7 +37,6 @@ StateDirectoryMode=0710
 UMask=0077
 Environment=PYTHONUNBUFFERED=1 OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1
 TasksMax=128
-{own}
 NoNewPrivileges=yes
 CapabilityBoundingSet=
 AmbientCapabilities=
@@ -64,6 +63,7 @@ SystemCallArchitectures=native
 SystemCallFilter=@system-service
 SystemCallFilter=~@privileged @resources
 SystemCallErrorNumber=EPERM
+{own}
 
 [Install]
 WantedBy=multi-user.target
@@ -130,6 +130,9 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
     """
     own = list(_OWN[service.name])
     own += _TPM if tpm else ["PrivateDevices=yes"]
+    if any("sensors" in task.get("data", {}) for task in (settings, *settings.get("tasks", {}).values())):
+        # The sensor process lowers its own priority.
+        own.append("SystemCallFilter=setpriority")
     for path in mounts.readable_paths(service, settings):
         own.append(f"BindReadOnlyPaths={unit_word(f'-{path}')}")
     for path in mounts.writable_paths(service, settings):

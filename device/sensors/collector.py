@@ -135,11 +135,14 @@ class Collector:
         self._has_unsaved_news = True
 
     def save_if_due(self, now: float) -> None:
-        """Write after a pause, and erase old readings every hour. A clock that is set back delays neither."""
+        """Write after a pause, and erase old readings every hour."""
         pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
         if self._unsaved and abs(now - self._saved_at) >= pause:
             self._pause = min(_GROWTH * self._pause, _LONGEST_PAUSE)
             self.save(now)
+        if self._forgot_at and abs(now - self._forgot_at) >= 2 * _FORGET_SECONDS:
+            _log.warning("the clock has jumped. Unless it is corrected within an hour, old readings are erased by it")
+            self._forgot_at = now
         if abs(now - self._forgot_at) >= _FORGET_SECONDS:
             self._forgot_at = now
             if self.save(now):
@@ -177,6 +180,7 @@ class Collector:
         stored = self._store.machines()
         for name in list(self.machines):
             if name and name not in stored:
+                _log.info("machine %s is removed, because its last reading has expired", name)
                 del self.machines[name]
             else:
                 self.machines[name].labels = self._store.count_labels(name)

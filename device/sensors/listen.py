@@ -21,7 +21,7 @@ from fleetfed.shared.mqtt.message import Message
 _CONNECT_SECONDS: Final = 5.0
 _SHOWN_BYTES: Final = 200
 _REMEDIES: Final = {
-    Cause.TOO_LARGE: "A payload may have 64 KiB",
+    Cause.TOO_LARGE: "A payload may have 64 KiB and 1,000 readings",
     Cause.NOT_JSON: "For a bare number, omit `field`",
     Cause.NO_FIELD: "Set `field` to the value's path, such as ENERGY.Power, or omit it for a bare number",
     Cause.NOT_A_NUMBER: "Check `field` and the sensor",

@@ -33,13 +33,14 @@ class OpenAlarm:
 
     Attributes:
         since: the Unix time of its first window's first row.
-        window, score: its latest window as float32, and that window's score.
+        time, window, score: the time of its latest window, that window as float32, and its score.
         version, calibrated, margin: the model version, the machine's threshold and the margin at that time.
         threshold: the threshold in use, which may be lower than ``calibrated``.
         is_dismissed: whether the owner has declared it normal.
     """
 
     since: float
+    time: float
     window: bytes
     score: float
     version: int
@@ -51,11 +52,12 @@ class OpenAlarm:
 
 @dataclass(slots=True, kw_only=True)
 class _State:
-    """What survives a restart: the alarm, each channel's last value, and the number of rows that have had it."""
+    """What survives a restart: the alarm, each channel's last value and its number of rows, and the stuck channels."""
 
     alarm: OpenAlarm | None = None
     values: dict[str, float] = field(default_factory=dict)
     repeats: dict[str, int] = field(default_factory=dict)
+    stuck: tuple[str, ...] = ()
 
 
 class Monitor:
@@ -75,6 +77,11 @@ class Monitor:
         self._stretch: Stretch | None = None
         self._failure = ""
 
+    @property
+    def has_alarm(self) -> bool:
+        """Whether an alarm is open."""
+        return self._state.alarm is not None
+
     def encode(self) -> bytes:
         """Return the state to store."""
         return codec.encode(self._state)
@@ -85,9 +92,11 @@ class Monitor:
         return list(taken.values())
 
     def on_label(self, label: Stretch) -> None:
-        """Let the next calibration end an alarm that the owner declares normal."""
+        """Let the next calibration end an alarm whose later half the owner declares normal, and judge pauses anew."""
+        if label.is_normal:
+            self._state.stuck = ()
         alarm = self._state.alarm
-        if alarm is not None and label.before > alarm.since:
+        if alarm is not None and label.before > (alarm.since + alarm.time) / 2:
             self._state.alarm = replace(alarm, is_dismissed=label.is_normal)
 
     def result(self, time: float, window: Array, series: Series, model: LoadedModel | None) -> SensorResult:
@@ -116,13 +125,17 @@ class Monitor:
         state, stuck = self._state, []
         limits = entry["stuck_after"] if entry else [0] * len(row)
         for name, value, limit in zip(series.names, row.tolist(), limits, strict=True):
-            if math.isnan(value):
-                continue
-            state.repeats[name] = state.repeats.get(name, 0) + 1 if value == state.values.get(name) else 1
-            state.values[name] = value
-            if 0 < limit <= state.repeats[name]:
+            if value == state.values.get(name):
+                state.repeats[name] += 1
+            elif not math.isnan(value):
+                state.values[name], state.repeats[name] = value, 1
+            repeats = state.repeats.get(name, 0)
+            # A channel has no limit once all its changing readings have expired.
+            is_stuck = repeats >= limit if limit else name in state.stuck and repeats > 1
+            if is_stuck:
                 stuck.append(name)
-        return tuple(stuck)
+        state.stuck = tuple(stuck)
+        return state.stuck
 
     def _with_output(
         self, result: SensorResult, time: float, window: Array, series: Series, model: LoadedModel
@@ -157,6 +170,7 @@ class Monitor:
             before = self._state.alarm
             self._state.alarm = OpenAlarm(
                 since=before.since if before else self._begin_alarm(time - (len(window) - 1) * series.period),
+                time=time,
                 window=window.tobytes(),
                 score=score,
                 version=result.version,
@@ -180,7 +194,15 @@ class Monitor:
         if len(alarm.window) == window.nbytes:
             window = np.frombuffer(alarm.window, np.float32).reshape(window.shape)
         error: float = model.anomaly(window, machine=self._machine).error
-        return min(calibrated, error / min(alarm.score, _CLEAR_SCORE)) or calibrated
+        lowered = error / min(alarm.score, _CLEAR_SCORE)
+        if not 0 < lowered < calibrated:
+            return calibrated
+        _log.warning(
+            "the threshold of machine %r is lowered, so that the new release keeps its alarm. If the alarm outlasts "
+            "the repair, label the time since then as normal",
+            self._machine,
+        )
+        return lowered
 
     def _begin_alarm(self, since: float) -> float:
         """Open a stretch and return its start. It continues the last one if they overlap."""

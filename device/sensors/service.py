@@ -107,7 +107,10 @@ class SensorService:
             self._last_time = row * period
             for name in self._collector.machines:
                 self._link.publish(self._topics.result(name), messages.encode(self._result(name, row, now)))
+        known = set(self._collector.machines)
         self._collector.save_if_due(now)
+        for name in known - self._collector.machines.keys():
+            self._link.publish(self._topics.result(name), b"")
         if self._collector.has_news:
             self._collector.has_news = False
             self._on_news()
@@ -127,7 +130,8 @@ class SensorService:
 
     def _result(self, name: str, row: int, now: float) -> SensorResult:
         if not self._windows:
-            return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0)
+            alarm = self._collector.machines[name].monitor.has_alarm or None
+            return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0, alarm=alarm)
         (series, size), machine = self._windows[0], self._collector.machines[name]
         recording = machine.recent(now)
         for channel, source in self._config.channels.items():
@@ -142,7 +146,9 @@ class SensorService:
         skipped: dict[str, dict[str, int]] = {}
         for (channel, cause), count in sorted(self._collector.skipped.items()):
             skipped.setdefault(channel, {})[cause] = count
-        problems = (self._config.find_mismatch(series.units) for series, _ in self._windows)
+        problems = [self._config.find_mismatch(series.units) for series, _ in self._windows]
+        if self._model is not None and self._released is None:
+            problems.append("the released model describes no channels. Publish a model from a description")
         status = SensorStatus(online=True, problem=next(filter(None, problems), None), skipped=skipped)
         if status != self._status:
             self._status, self._status_at = status, now
@@ -188,7 +194,8 @@ def main() -> int:
             service.training = pickle.load(pipe)  # noqa: S301 - from the device
             threading.Thread(target=_follow_device, args=(pipe, service, stop), daemon=True).start()
             # A flood then takes little of the CPU time that a training needs.
-            os.nice(_NICENESS)
+            with suppress(OSError):
+                os.nice(_NICENESS)
             asyncio.run(service.run(keeps_running))
     except (FleetFedError, OSError) as error:
         _log.error("the sensor process has failed: %s", error)

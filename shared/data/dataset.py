@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared.data import files, fingerprints, functions, inputs, own_statistics, sources, tokens
+from fleetfed.shared.data import files, fingerprints, functions, inputs, own_statistics, sources, store, tokens
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
@@ -258,7 +258,9 @@ def _keep(rows: Indices, values: Array, *, in_place: bool) -> Array:
 def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
     config, where, card = intake.config, intake.where, targets.card
     examples = files.count(content, where)
-    intake.judge(examples)
+    # An application may record a new class long before the fleet's model has it.
+    is_store = config.path is not None and store.is_store(config.path)
+    intake.judge(examples, excused=targets.of_new_classes if is_store and examples else 0)
     taken = inputs.fit(
         content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
     )

@@ -68,12 +68,13 @@ class Intake:
         self.is_full |= examples > most
         return max(examples - most, 0)
 
-    def judge(self, usable: int, *, final: bool = False) -> None:
+    def judge(self, usable: int, *, final: bool = False, excused: int = 0) -> None:
         """Raise `DataError` if too many examples were skipped for this many usable ones.
 
-        A ``final`` call starts a new count, for a step that changes the number of examples.
+        A ``final`` call starts a new count, for a step that changes the number of examples. ``excused`` of the
+        skipped examples are no sign of a wrong setup.
         """
-        cause, skipped = self._cause, self.unusable - self._judged
+        cause, skipped = self._cause, self.unusable - self._judged - excused
         if skipped > MOST_UNUSABLE * (usable + skipped):
             problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
             share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MOST_UNUSABLE:.0%}"

@@ -39,6 +39,7 @@ class Targets:
         several: whether targets are named by output, because the model has several outputs.
         names: the class names. Without a model, they are collected in order of appearance.
         notes: notes for the user on labels that `fit` did not use.
+        of_new_classes: the number of labels so far that are names, but not those of the model's classes.
     """
 
     def __init__(self, card: ModelCard | None = None, output: Output | None = None) -> None:
@@ -51,7 +52,7 @@ class Targets:
         self.notes: list[str] = []
         self._classes = self._output.classes if self._output else _MOST_LABELS
         self._ignored = self._output.ignore_class if self._output else None
-        self._one_too_high = 0
+        self.of_new_classes = self._one_too_high = 0
         self._numbers = {name.strip().casefold(): number for number, name in enumerate(self.names)}
 
     @property
@@ -77,7 +78,7 @@ class Targets:
         try:
             value = float(text.replace(",", "."))
         except ValueError:
-            return self._named(text)
+            return self._named(text, count)
         if self.card is None and math.isfinite(value):
             return value
         if value != value or not value.is_integer():
@@ -92,7 +93,7 @@ class Targets:
             raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
 
-    def _named(self, text: str) -> int:
+    def _named(self, text: str, count: int) -> int:
         number = self._numbers.get(text.casefold())
         if number is None and text and self.card is None and len(self.names) < _MOST_LABELS:
             number = self._numbers[text.casefold()] = len(self.names)
@@ -102,6 +103,7 @@ class Targets:
         if not text:
             raise ValueError("the label is missing; fill it in, or remove the example")
         if self.names:
+            self.of_new_classes += count
             raise ValueError(f"the label {text[:40]!r} is not one of the model's classes: {first_names(self.names)}")
         raise ValueError(
             f"the label {text[:40]!r} is not a number, and the model has no class names; use class indices from 0 to "

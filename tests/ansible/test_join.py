@@ -223,6 +223,16 @@ def test_missing_data_and_an_outage_stop_no_upgrade(host: LoneHost) -> None:
     host.shell("mv /srv/data/away /srv/data/x.csv; systemctl start fleetfed-broker; fleetfed join --only device")
 
 
+def test_the_sensor_process_runs_in_the_sandbox_at_a_lower_priority(host: LoneHost) -> None:
+    settings = '[device.data.sensors]\nbroker.host = "localhost"\nchannels.flow.topic = "flow"\n'
+    host.shell(f"cp {SETTINGS} /root/before.toml; cat > /root/topics.toml", stdin=settings)
+    host.shell("systemd-run mosquitto -p 1883; fleetfed join --only device --settings /root/topics.toml")
+    host.wait("journalctl -u fleetfed-device | grep 'connected to the sensors'")
+    process = "$(dirname $(grep -las 'sensors[.]service' /proc/[0-9]*/cmdline))"
+    assert host.shell(f"cut -d ' ' -f 19 {process}/stat").strip() == "10"
+    host.shell(f"cat /root/before.toml > {SETTINGS}; fleetfed join --only device")
+
+
 def test_a_device_gets_a_new_identity_from_software_that_its_account_cannot_read(host: LoneHost) -> None:
     host.shell(
         "install -d -m 700 /home/pi; python3 -m venv --without-pip /home/pi/own; cp -a /opt/venv/lib /home/pi/own"

@@ -60,7 +60,7 @@ def read_log(path: Path, config: DataConfig, series: Series, skipped: Skipped) -
 
 
 class _Log:
-    """Collects the newest readings of a file. Labels are kept like a channel, as their numbers."""
+    """Collects the last readings of a file. Labels are kept like a channel, as their numbers."""
 
     def __init__(self, path: Path, config: DataConfig, series: Series, skipped: Skipped) -> None:
         self._series, self._skipped, self._most_bytes = series, skipped, config.readings_bytes
@@ -117,8 +117,9 @@ class _Log:
         packed += _PACKED.pack(time, value)
         share = self._most_bytes // len(self._packed)
         # A long table has a label for each reading of every channel.
-        if len(packed) > (share if name == LABELS else share // len(self._sources)):
+        while len(packed) > (share if name == LABELS else share // len(self._sources)):
             del packed[: _PACKED.size]
+            self._skipped[name, Cause.NOT_STORED] += 1
 
     def recordings(self) -> dict[str, Recording]:
         found = {}

@@ -14,6 +14,7 @@ from fleetfed.shared.data.sensor_config import ChannelSource
 
 LARGEST: Final = 64 << 10
 """The bytes of the largest payload."""
+_LARGEST_BATCH: Final = 1000
 _LARGEST_VALUE: Final = 1e30
 _LONGEST_NAME: Final = 100
 _LATEST: Final = 1e11
@@ -83,9 +84,15 @@ def parse(payload: bytes) -> list[Any]:
     except (ValueError, RecursionError):
         if text.startswith(("{", "[")):
             raise SkippedError(Cause.NOT_JSON) from None
-        return [_parse_influx(line) for line in text.splitlines()] if "=" in text else [text]
+        return [_parse_influx(line) for line in _limited(text.splitlines())] if "=" in text else [text]
     batch = document.get("metrics") if isinstance(document, dict) else None
-    return batch if isinstance(batch, list) and batch else [document]
+    return _limited(batch) if isinstance(batch, list) and batch else [document]
+
+
+def _limited(batch: list[Any]) -> list[Any]:
+    if len(batch) > _LARGEST_BATCH:
+        raise SkippedError(Cause.TOO_LARGE)
+    return batch
 
 
 def _parse_influx(line: str) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data.readings.recording import ALARM, READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import ALARM, NO_END, READING, Recording, Stretch
 from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system.database import WrongSchemaError, open_database, storage_errors, transaction
@@ -106,9 +106,14 @@ class ReadingStore:
             for machine, each in changes.items():
                 self._write(machine, each)
             while self._used_bytes() > self._most_bytes:
-                oldest = "SELECT min(id) + (max(id) - min(id)) / 50 FROM readings"
-                if not self._db.execute(f"DELETE FROM readings WHERE id <= ({oldest})").rowcount:  # noqa: S608
+                # The machine with the most readings makes room, so that its flood costs no other.
+                largest = self._db.execute(
+                    "SELECT machine, min(id) + (max(id) - min(id)) / 20 FROM readings "
+                    "GROUP BY machine ORDER BY sum(length(packed)) DESC LIMIT 1"
+                ).fetchone()
+                if largest is None:
                     break
+                self._db.execute("DELETE FROM readings WHERE machine = ? AND id <= ?", largest)
 
     def _write(self, machine: str, changes: Changes) -> None:
         for channel, readings in changes.readings.items():
@@ -131,7 +136,7 @@ class ReadingStore:
         return int(self._db.execute(query + "pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0])
 
     def forget(self, before: float) -> None:
-        """Erase everything from before a Unix time, and the machines of which no reading is left."""
+        """Erase everything from before a Unix time, and the machines that have neither readings nor an alarm."""
         with storage_errors(self._path):
             changes = self._db.total_changes
             with transaction(self._db):
@@ -139,7 +144,11 @@ class ReadingStore:
                 partly_old = self._db.execute("SELECT id FROM readings WHERE earliest < ?", (before,)).fetchall()
                 for (number,) in partly_old:
                     self._shorten(number, before)
-                self._db.execute("DELETE FROM machines WHERE name NOT IN (SELECT DISTINCT machine FROM readings)")
+                self._db.execute(
+                    "DELETE FROM machines WHERE name NOT IN "
+                    "(SELECT machine FROM readings UNION SELECT machine FROM stretches WHERE until = ?)",
+                    (NO_END,),
+                )
                 self._db.execute("DELETE FROM stretches WHERE until <= (SELECT min(earliest) FROM readings)")
                 self._db.execute("DELETE FROM stretches WHERE machine NOT IN (SELECT name FROM machines)")
             if self._db.total_changes != changes:

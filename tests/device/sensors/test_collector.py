@@ -220,7 +220,8 @@ def test_old_readings_and_their_machine_are_erased_from_a_private_file(device: D
         assert (b"secret-pump" in path.read_bytes(), path.stat().st_mode & 0o077) == (False, 0)
 
 
-def test_a_full_store_keeps_the_newest_readings(device: Device) -> None:
+def test_a_full_store_keeps_the_newest_readings_and_those_of_a_quiet_machine(device: Device) -> None:
+    device.run(rows(10), "quiet")
     device.restart(most_bytes=50_000)
     for device.now in range(START, START + 5000):
         device.send("plant/p1", time=device.now, flow=1, current=1)
@@ -228,6 +229,7 @@ def test_a_full_store_keeps_the_newest_readings(device: Device) -> None:
     device.restart()
     times = device.store.recent("p1", 0)["flow"]["time"]
     assert (times[0] > START + 3000, times[-1]) == (True, device.now)
+    assert len(device.store.recent("quiet", 0)["flow"]) == 10
     assert device.path.stat().st_size < 80_000
 
 
@@ -237,3 +239,21 @@ def test_a_corrupt_store_is_replaced(device: Device, caplog: pytest.LogCaptureFi
     device.start()
     device.run(rows(10))
     assert (len(device.examples()), "are lost" in caplog.text) == (3, True)
+
+
+def test_a_clock_that_jumps_erases_nothing_at_once_and_never_an_open_alarm(watching: Device) -> None:
+    watching.run(rows(WINDOW) * FAULT)
+    watching.run(rows(1), "p2")
+    for seconds, machines in ((0, ["p1", "p2"]), (10**7, ["p1", "p2"]), (10**7 + 3600, ["p1"])):
+        watching.collector.save_if_due(watching.now + seconds)
+        assert list(watching.collector.machines) == machines
+
+
+def test_a_sensor_stays_stuck_after_its_last_change_has_expired(watching: Device) -> None:
+    watching.now += 29 * 86_400
+    values = rows(250, seed=1)
+    values[:, 1] = 10
+    watching.run(values)
+    watching.collector.save_if_due(watching.now)
+    watching.release(model())
+    assert watching.run(values[:1])["state"] == "stuck"

@@ -81,7 +81,7 @@ def test_check_shows_what_each_channel_receives_or_why_it_gets_nothing(local: Em
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
 def test_the_sensors_broker_may_need_tls_and_a_password(tmp_path: Path, fleet_pki: FleetPki) -> None:
-    subprocess.run(["mosquitto_passwd", "-bc", tmp_path / "users", "plant", "secret"], check=True)
+    subprocess.run(["mosquitto_passwd", "-c", "-b", tmp_path / "users", "plant", "secret"], check=True)
     server, port, password = fleet_pki.server(), free_port(), tmp_path / "password"
     extra = f"password_file {tmp_path}/users\nlistener {port} 127.0.0.1\ncertfile {server.cert}\nkeyfile {server.key}"
     running = Mosquitto(tmp_path / "local", fleet_pki, tls=False, extra=extra)

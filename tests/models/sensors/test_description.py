@@ -73,7 +73,8 @@ def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", description.BUILT_IN)
 def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str) -> None:
-    policy, privacy = {"exact_statistics": False, "privacy": {}}, {"epsilon": 8, "participations": 2}
+    policy = {"exact_statistics": False, "privacy": {}}
+    privacy = {"mechanism": "gateways", "epsilon": 8, "participations": 2}
     run = train(tmp_path, kind, wearing, LABELS, rounds=2, policy=policy, privacy=privacy, weight_cap=1)
     assert [row["contributors"] for row in run.history] == [5, 5]
     assert 0 < run.history[-1]["epsilon"] <= 8

@@ -10,11 +10,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing import pumps
 from fleetfed_testing.real_datasets import real_dataset
 from fleetfed_testing.small_models import with_output
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fleetfed.device import Examples
 from fleetfed.models import zoo
 from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
@@ -191,3 +193,10 @@ def test_mnist_loads_and_splits_with_the_requested_holdout() -> None:
     path = real_dataset("mnist.npz")
     data = load(DataConfig(path=path, x="x_test", y="y_test"), zoo.load_card("fedkeeper_cnn"))
     assert len(dataset.split(data, holdout=0.1, seed=1)[1]) == pytest.approx(1000, abs=100)
+
+
+def test_a_store_keeps_training_however_many_examples_a_new_class_has(tmp_path: Path) -> None:
+    Examples(tmp_path).extend(pumps.windows_of(pumps.rows(17)), ["normal"] * 3 + ["leak"] * 7)
+    found = load(DataConfig(path=tmp_path), pumps.model("classifier").card)
+    assert len(found) == 3
+    assert "skipped 7 unusable of 10" in found.notes[0]
