@@ -70,6 +70,8 @@ def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(
         np.testing.assert_allclose(predict(make_inference_file(built.data), x), runtime.infer(x), rtol=1e-3, atol=1e-4)
 
 
+# The noise for only five devices is larger than a step may be.
+@pytest.mark.filterwarnings("ignore:round .*largest_step")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", description.BUILT_IN)
 def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str) -> None:
