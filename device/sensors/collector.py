@@ -122,17 +122,27 @@ class Collector:
         buffer = self.machines[reading.machine].buffers[reading.channel]
         self._unsaved += buffer.add(reading.time, reading.value, now)
 
-    def _add_label(self, name: str, label: Stretch) -> None:
+    def _add_label(self, name: str, label: Stretch | None) -> None:
         machine = self.machines.get(name)
-        if machine is None:
+        if machine is None or (label is None and not name):
             raise SkippedError(Cause.BAD_MACHINE)
+        if label is None:
+            self._remove_machine(name)
+            return
         if machine.labels >= MOST_LABELS:
             raise SkippedError(Cause.FLOOD)
+        _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
         machine.labels += 1
         machine.unsaved.append(label)
         machine.monitor.on_label(label)
         self._unsaved += 1
         self._has_unsaved_news = True
+
+    def _remove_machine(self, name: str) -> None:
+        _log.info("machine %r is erased, as a label has asked", name)
+        self._store.remove(name)
+        del self.machines[name]
+        self.has_news = True
 
     def save_if_due(self, now: float) -> None:
         """Write after a pause, and erase old readings every hour."""

@@ -75,8 +75,8 @@ class Decoder:
         return Reading(machine, name, time, value)
 
 
-def decode_label(message: Message, now: float) -> Stretch:
-    """Return the stretch in a `SensorLabel`.
+def decode_label(message: Message, now: float) -> Stretch | None:
+    """Return the stretch in a `SensorLabel`, or None if it asks to forget the machine.
 
     Raises:
         SkippedError: the message is invalid, or is a retained copy, which would override later corrections.
@@ -84,9 +84,13 @@ def decode_label(message: Message, now: float) -> Stretch:
     if message.retain:
         raise SkippedError(Cause.RETAINED)
     document = payloads.parse(message.payload)[0]
-    label = payloads.label_of(payloads.pick(document, "label"))
+    if document == {"label": "forget"}:
+        return None
     # A misspelled end would otherwise label everything up to now.
-    if not label or document.keys() - {"label", "since", "before"}:
+    if not isinstance(document, dict) or document.keys() - {"before"} != {"label", "since"}:
+        raise SkippedError(Cause.BAD_LABEL)
+    label = payloads.label_of(document["label"])
+    if not label:
         raise SkippedError(Cause.BAD_LABEL)
     since = payloads.time_of(document, "since")
     before = now if document.get("before") is None else payloads.time_of(document, "before")

@@ -36,13 +36,15 @@ def listen_to_sensors(config: SensorConfig, card: ModelCard | None, seconds: flo
     """Yield lines for the person at the device.
 
     Raises:
-        ConfigError: the broker cannot be used, or a channel receives only unusable messages.
+        ConfigError: the broker cannot be used, a unit is wrong, or a channel receives only unusable messages.
     """
     yield f"sensors    listening for {seconds:g} s"
     survey = _Survey(config, card)
     asyncio.run(survey.run(seconds))
     for name in config.channels:
         yield from survey.describe(name)
+    if card and card.series and (problem := config.find_mismatch(card.series.units)):
+        raise ConfigError(problem)
     if unusable := survey.unusable():
         raise ConfigError(f"no message for {', '.join(unusable)} was usable. Correct data.sensors.channels")
 
@@ -89,6 +91,9 @@ class _Survey:
         for machine, (reading, age) in sorted(self._latest[name].items()):
             delay = f", {age:.1f} s old on arrival" if source.time else ""
             yield f"           {machine or 'latest'}: {reading.value:g} {source.unit}{delay}"
+        heard = {machine for latest in self._latest.values() for machine in latest if machine}
+        for machine in sorted(heard - self._latest[name].keys()):
+            yield f"           {machine}: no reading"
         for cause, count in skipped.items():
             example = self._examples[name, cause].decode(errors="replace")
             yield f"           {count} skipped as {cause}, such as {example!r}. {_REMEDIES[cause]}"

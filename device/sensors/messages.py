@@ -56,12 +56,13 @@ class SensorLabel:
 
     Attributes:
         label: `normal`, or the name of a class or a fault.
-        since: The start, as ISO 8601 with an offset or as Unix time.
+        since: The start, as ISO 8601 with an offset or as Unix time. Only the label `forget`, which erases the
+            machine, has none.
         before: The end, in the same form. Defaults to the message's arrival.
     """
 
     label: str | int
-    since: str | float
+    since: str | float | None = None
     before: str | float | None = None
 
 

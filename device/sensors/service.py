@@ -82,6 +82,7 @@ class SensorService:
         self._released: Window | None = None
         self._windows: list[Window] = []
         self._last_time = 0.0
+        self._published: set[str] = set()
         self._status, self._status_at = SensorStatus(online=False), 0.0
 
     async def run(self, keeps_running: Callable[[], bool]) -> None:
@@ -107,10 +108,10 @@ class SensorService:
             self._last_time = row * period
             for name in self._collector.machines:
                 self._link.publish(self._topics.result(name), messages.encode(self._result(name, row, now)))
-        known = set(self._collector.machines)
-        self._collector.save_if_due(now)
-        for name in known - self._collector.machines.keys():
+        for name in self._published - self._collector.machines.keys():
             self._link.publish(self._topics.result(name), b"")
+        self._published = set(self._collector.machines)
+        self._collector.save_if_due(now)
         if self._collector.has_news:
             self._collector.has_news = False
             self._on_news()

@@ -177,7 +177,7 @@ def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, ca
     assert card.series is not None
     silent = [name for name in card.series.names if all(name in each.silent for each in machines.values())]
     if silent and config.path:
-        remedy = "Set `field` in data.sensors.channels, or `topic` for a long table"
+        remedy = "Set `field` or `topic` in data.sensors.channels, or use the channels' names in the log"
         return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"
     if silent:
         return f"no reading of {', '.join(silent)} is stored yet. `fleetfed-device check` shows what arrives"

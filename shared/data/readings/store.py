@@ -155,6 +155,15 @@ class ReadingStore:
                 # The log still holds the old pages.
                 self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
+    def remove(self, machine: str) -> None:
+        """Erase one machine."""
+        with storage_errors(self._path):
+            with transaction(self._db):
+                self._db.execute("DELETE FROM readings WHERE machine = ?", (machine,))
+                self._db.execute("DELETE FROM stretches WHERE machine = ?", (machine,))
+                self._db.execute("DELETE FROM machines WHERE name = ?", (machine,))
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
     def _shorten(self, number: int, before: float) -> None:
         (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
         kept = _unpack(packed, before).tobytes()

@@ -257,3 +257,12 @@ def test_a_sensor_stays_stuck_after_its_last_change_has_expired(watching: Device
     watching.collector.save_if_due(watching.now)
     watching.release(model())
     assert watching.run(values[:1])["state"] == "stuck"
+
+
+def test_a_machine_that_the_owner_forgets_leaves_the_store_and_the_release(watching: Device) -> None:
+    watching.run(rows(1), "typo")
+    watching.calibrate()
+    assert "typo" in watching.current.latest().about["machines"]
+    watching.send("out/typo/label", label="forget")
+    watching.calibrate()
+    assert list(watching.store.machines()) == list(watching.current.latest().about["machines"]) == ["p1"]
