@@ -14,6 +14,7 @@ import pytest
 
 from fleetfed.device import CurrentModel
 from fleetfed.device.serving.directory import ReleaseDirectory
+from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.models import zoo
@@ -68,7 +69,7 @@ def test_classify_treats_a_single_score_as_the_positive_class(
 ) -> None:
     agent.release(1, class_names=["calm", "storm"], probabilities=probabilities)
     model = CurrentModel(agent.directory)
-    monkeypatch.setattr(model, "predict", lambda x: np.array(x) + border)
+    monkeypatch.setattr(LoadedModel, "predict", lambda _, x: np.array(x) + border)
     assert model.classify([[-0.1], [0.1]]) == ["calm", "storm"]
     assert model.classify([0.1]) == "storm"
 
@@ -177,6 +178,7 @@ def test_current_model_imports_no_device_agent_modules(agent: Agent) -> None:
     assert {name.removeprefix("fleetfed.device.") for name in ours} == {
         "serving",
         "serving.current_model",
+        "serving.loaded_model",
         "training",
         "training.anomaly",
     }
