@@ -237,7 +237,7 @@ class Run:
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
-    def anomaly(self, x: Any, *, normal: Data, margin: float = 1.5, holdout: float = 0.2, machine: str = "") -> Anomaly:
+    def anomaly(self, x: Any, *, normal: Data, margin: float = 1.4, holdout: float = 0.2, machine: str = "") -> Anomaly:
         """Return what `CurrentModel.anomaly` returns on a device that has this model.
 
         Args:

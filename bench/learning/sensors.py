@@ -138,7 +138,7 @@ def anomaly_scores(run: fleetfed.Run | None, device: Device) -> Any:
         return found.error / found.threshold
     mean, std = device.earlier.mean((0, 1)), device.earlier.std((0, 1))
     normal, later = (np.square((x - mean) / std).mean((1, 2)) for x in (device.earlier, device.later))
-    return later / (1.5 * np.quantile(normal, 0.99))
+    return later / (1.4 * np.quantile(normal, 0.99))
 
 
 def score_faults(runs: Sequence[Any], devices: Sequence[Device]) -> Scores:
