@@ -17,6 +17,7 @@ from typing import Any
 import click
 import numpy as np
 import pytest
+from fleetfed_testing.documents import ROOT
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE
 
@@ -52,7 +53,7 @@ CIRCUMSTANCES = re.compile(
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",
-            "no version is released yet|the previous release .* is untrained",
+            "no version is released yet|the previous release .* is untrained|was not imported from",
             "has no `?hub|has no enrollment service",
             "no trust metadata is staged|no revocation list|node-red has no permission",
             "d-07|not a known member or serial",
@@ -101,8 +102,9 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
     for directory in ("models", "recordings", "etc/fleetfed"):
         (root / directory).mkdir(parents=True)
     data = digits().take(np.arange(200))
-    for name in ("examples.npz", "recordings/a.npz", "recordings/b.npz"):
+    for name in ("examples.npz", "samples.npz", "recordings/a.npz", "recordings/b.npz"):
         data.save(root / name)
+    shutil.copy(ROOT / "examples/deployed/digits_int8.tflite", root / "deployed.tflite")
     np.savez(root / "weights.npz", kernel=np.ones((4, 10), np.float32))
     (root / "table.csv").write_text("time,warmth,humidity\n" + "1,2,3\n" * 50)
     (root / "fleet.csv").write_text("id,site\nd-91,north\n")
