@@ -88,9 +88,9 @@ brokers: ## Unpack RabbitMQ and NATS, which slow tests need, into .brokers; SUIT
 	if command -v apt-get >/dev/null; then $(MAKE) brokers; fi
 
 .PHONY: test-all
-test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to runs/test-all.txt
+test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to runs/test-all.txt; SUITES="lint test" repeats some
 	.ci/packages
-	$(BIN)/python tests/run_all.py
+	$(BIN)/python tests/run_all.py $(SUITES)
 
 $(VENV)/.tracking: $(VENV)/.dev
 	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[mlflow,tensorboard]'

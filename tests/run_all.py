@@ -2,10 +2,13 @@
 
 Each suite is a target of the Makefile; its output is in ``runs/test-all/``. The run fails if a test fails, and also if
 a suite passes no test, so that a machine without containers cannot report success.
+
+With suites as arguments, only those run. The table keeps the earlier results of the others, each with its commit.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 import re
@@ -37,6 +40,7 @@ class Result:
     """The outcome of one suite; ``skipped`` counts tests by reason."""
 
     suite: str
+    commit: str
     minutes: float
     passed: int = 0
     failed: int = 0
@@ -47,12 +51,27 @@ class Result:
         return self.passed > 0 and not self.failed
 
     def lines(self) -> list[str]:
-        counts = f"{self.passed:>7} {self.failed:>7} {self.skipped.total():>8} {self.minutes:>8.1f}"
+        counts = f"{self.passed:>7} {self.failed:>7} {self.skipped.total():>8} {self.minutes:>8.1f}  {self.commit}"
         reasons = [f"    {count} skipped: {reason}" for reason, count in self.skipped.most_common()]
         return [f"{self.suite:<20} {counts}{'' if self.is_good else f'  see runs/test-all/{self.suite}.log'}", *reasons]
 
+    def save(self) -> None:
+        (LOGS / f"{self.suite}.json").write_text(json.dumps(vars(self)))
 
-def run(suite: str) -> Result:
+    @classmethod
+    def load(cls, suite: str) -> Result:
+        """Return the latest result of a suite. One that has not run to its end has passed no test."""
+        try:
+            saved = json.loads((LOGS / f"{suite}.json").read_text())
+        except FileNotFoundError:
+            return cls(suite, "not run", 0.0)
+        saved["skipped"] = Counter(saved["skipped"])
+        return cls(**saved)
+
+
+def run(suite: str) -> None:
+    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
     report, began = LOGS / f"{suite}.xml", time.monotonic()
     report.unlink(missing_ok=True)
     options = {"PYTEST_ADDOPTS": shlex.join([f"--junitxml={report}", "--durations=25", "--timeout=1800"])}
@@ -60,7 +79,8 @@ def run(suite: str) -> Result:
     options["FLEETFED_PATIENCE"] = os.environ.get("FLEETFED_PATIENCE", "300")
     with (LOGS / f"{suite}.log").open("w") as log:
         done = subprocess.run(["make", suite], cwd=ROOT, env=os.environ | options, stdout=log, stderr=log, check=False)
-    result = Result(suite, (time.monotonic() - began) / 60, passed=int(suite in CHECKS and not done.returncode))
+    minutes = (time.monotonic() - began) / 60
+    result = Result(suite, commit or "unknown", minutes, passed=int(suite in CHECKS and not done.returncode))
     for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
         if case.find("failure") is not None or case.find("error") is not None:
             result.failed += 1
@@ -71,7 +91,7 @@ def run(suite: str) -> Result:
     if done.returncode:
         result.failed = max(result.failed, 1)
     print(result.lines()[0], flush=True)
-    return result
+    result.save()
 
 
 def _reason(skip: ElementTree.Element) -> str:
@@ -80,20 +100,32 @@ def _reason(skip: ElementTree.Element) -> str:
     return found[1] if found else skip.get("message", "")
 
 
-def main() -> int:
+def main(arguments: list[str]) -> int:
+    suites = [suite for lane in LANES for suite in lane]
+    wanted = arguments or suites
+    if not set(wanted) <= set(suites):
+        sys.exit(f"unknown suite in {' '.join(wanted)}: expected some of {' '.join(suites)}")
     LOGS.mkdir(parents=True, exist_ok=True)
-    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    for suite in wanted:
+        (LOGS / f"{suite}.json").unlink(missing_ok=True)
+
+    def run_lane(lane: tuple[str, ...]) -> None:
+        for suite in lane:
+            if suite in wanted:
+                run(suite)
+
     began = time.monotonic()
     with ThreadPoolExecutor(len(LANES)) as pool:
-        results = [each for lane in pool.map(lambda lane: [run(suite) for suite in lane], LANES) for each in lane]
+        list(pool.map(run_lane, LANES))
+    minutes = (time.monotonic() - began) / 60
+    results = [Result.load(suite) for suite in suites]
     good = all(result.is_good for result in results)
     machine = f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})"
     table = [
-        f"commit {commit or 'unknown'}, {machine}",
-        f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}",
+        machine,
+        f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}  commit",
         *(line for result in results for line in result.lines()),
-        f"{'PASSED' if good else 'FAILED'} in {(time.monotonic() - began) / 60:.0f} minutes",
+        f"{'PASSED' if good else 'FAILED'}. The latest run had {len(wanted)} suites, and took {minutes:.0f} minutes.",
     ]
     text = "\n".join(table) + "\n"
     LOGS.with_suffix(".txt").write_text(text)
@@ -102,4 +134,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))
