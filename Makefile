@@ -67,8 +67,17 @@ docs: $(VENV)/.dev ## Build the documentation site in site/; ARGS=serve shows it
 lock: $(VENV)/.dev ## Update uv.lock after changing dependencies, and export it; ARGS=--upgrade selects the latest versions
 	$(BIN)/uv lock --python $(BIN)/python $(ARGS)
 	UV=$(BIN)/uv deploy/requirements/export $(ARGS)
+	$(BIN)/python -m deploy.packages.catalog
 check-lock: lock
-	git diff --exit-code --stat -- uv.lock deploy/requirements ansible/roles/common/files
+	git diff --exit-code --stat -- uv.lock deploy/requirements deploy/packages
+
+$(VENV)/.packages: $(VENV)/.demo
+	$(BIN)/python -m pip install --quiet $(LOCKED) hatchling uv
+	@touch $@
+
+.PHONY: packages
+packages: $(VENV)/.packages ## Build the Debian packages in dist/; ARGS="--arch arm64 --extras images" builds fewer
+	$(BIN)/python -m deploy.packages $(ARGS)
 
 .PHONY: generated
 generated: $(VENV)/.dev ## Regenerate the test vectors, the format list and the tables in docs/ after changing messages, settings or metrics
@@ -113,14 +122,16 @@ mutants: $(VENV)/.mutants ## Run mutation tests of the security checks; ARGS=tru
 	$(BIN)/python tests/mutants/run.py $(ARGS)
 
 # These suites run serially, because their tests share one fleet.
-.PHONY: test-docker test-containers test-kubernetes test-ansible
-test-docker: test-containers test-kubernetes test-ansible
+.PHONY: test-docker test-containers test-kubernetes test-ansible test-packages
+test-docker: test-containers test-kubernetes test-ansible test-packages
 test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
 	$(BIN)/python -m pytest -m docker -rs tests/containers
 test-kubernetes: $(VENV)/.dev | .kubernetes ## Run the manifests on a real kubelet; needs a container engine and micromamba
 	$(BIN)/python -m pytest -m docker -rs tests/kubernetes
 test-ansible: $(VENV)/.dev ## Run the Ansible roles on four containers; needs a container engine and root
 	$(BIN)/python -m pytest -m docker -rs tests/ansible
+test-packages: $(VENV)/.dev ## Install and upgrade the Debian packages with dpkg, apt and Mender; needs a container engine and root
+	$(BIN)/python -m pytest -m docker -rs tests/packages
 
 .kubernetes:
 	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --override-channels --channel conda-forge \

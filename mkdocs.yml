@@ -128,6 +128,7 @@ nav:
           - how-to/audit.md
           - how-to/backup.md
           - how-to/standby.md
+          - how-to/packages.md
           - how-to/upgrade.md
           - how-to/troubleshoot.md
       - Runbooks: runbooks/README.md

@@ -64,7 +64,7 @@ def parse_time(text: str, *, now: datetime) -> datetime:
         "fleetfed audit --since monday",
         "fleetfed audit --config viewer.toml",
         "fleetfed audit --since 2026-12-01 --who alice --match round.abort",
-        "fleetfed audit --verify /etc/fleetfed/coordinator.toml --anchors anchors",
+        "fleetfed audit --verify /var/lib/fleetfed/coordinator/coordinator.toml --anchors anchors",
     )
 )
 @click.argument("logs", nargs=-1, metavar="[LOG]...", type=click.Path(path_type=Path, dir_okay=False, exists=True))

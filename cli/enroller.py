@@ -27,7 +27,7 @@ def enroller_() -> None:
     """
 
 
-_dir_option = directory_option("/var/lib/fleetfed-enroller", "Directory of the service.")
+_dir_option = directory_option("/var/lib/fleetfed/enroller", "Directory of the service.")
 
 
 def _open(directory: Path) -> closing[Enroller]:

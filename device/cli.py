@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console, memory
+from fleetfed.shared.system.files import DISK, other_owner
 from fleetfed.shared.system.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
 
@@ -57,9 +58,18 @@ A running device renews its certificate automatically."""
 @console.exit_quietly
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return its exit code."""
+    if arguments is None:
+        arguments = sys.argv[1:]
     options = _parser().parse_args(arguments)
     command: Command = options.command
     try:
+        if "config" in options and options.config is None:
+            from fleetfed.device import joined
+
+            options.config = joined.find_settings()
+            owner = other_owner(options.config.parent)
+            if owner is not None:
+                return joined.run_as(owner.st_uid, [*arguments, f"--config={options.config}"])
         return command(options)
     except ConfigError as error:
         console.print_error("fleetfed-device", error)
@@ -172,7 +182,9 @@ def _parser() -> argparse.ArgumentParser:
         "example: fleetfed-device resume --config device.toml",
     )
     for command in (check, status, pause, resume):
-        command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
+        command.add_argument(
+            "--config", type=Path, metavar="FILE", help="path to device.toml (default: that of this machine's device)"
+        )
     for command in (check, status):
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
@@ -257,8 +269,6 @@ def _run_several(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "error")
-    from fleetfed.shared.system.files import DISK
-
     # The settings can name code, and so can a module next to them.
     _reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
     config = _load_config(options.config, for_data=options.json or options.model is not None)
@@ -282,8 +292,6 @@ def _check(options: argparse.Namespace) -> int:
 
 def _reject_root(directory: Path, action: str) -> None:
     """Raise `ConfigError` if this process is root, and another account controls the directory."""
-    from fleetfed.shared.system.files import other_owner
-
     if owner := other_owner(directory):
         raise ConfigError(
             f"root must not {action}, which another account controls. Run `sudo fleetfed join`, or this command with "

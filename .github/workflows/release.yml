@@ -29,6 +29,23 @@ jobs:
         with:
           path: site
 
+  packages:
+    name: Debian packages
+    needs: build
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make packages ARGS=--release
+      - name: Collect them in one directory
+        run: mkdir packages && find dist -name '*.deb' -exec cp {} packages \;
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-packages
+          path: packages
+
   images:
     name: Image ${{ matrix.target }}
     needs: build
@@ -64,15 +81,18 @@ jobs:
 
   publish:
     name: GitHub release
-    needs: images
+    needs: [images, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
       - uses: actions/download-artifact@v5
         with:
-          name: dist
+          pattern: dist*
+          merge-multiple: true
           path: dist
+      - run: sha256sum fleetfed* > SHA256SUMS
+        working-directory: dist
       - run: gh release create "$GITHUB_REF_NAME" dist/* --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes
         env:
           GH_TOKEN: ${{ github.token }}

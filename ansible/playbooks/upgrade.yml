@@ -12,7 +12,9 @@
     - name: Upgrade
       ansible.builtin.import_role:
         name: fleetfed.fleet.common
-        tasks_from: upgrade
+        tasks_from: install
+      vars:
+        common_upgrade: true
 
 - name: Upgrade the gateways
   hosts: gateways:!hubs:!coordinators:&fleetfed_reached

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli import exits
-from fleetfed.cli.join import first_boot, foreground, systemd, trial, upgrade
+from fleetfed.cli.join import boot, first_boot, foreground, systemd, trial, upgrade
 from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.parser import VARIABLE, make_parser
-from fleetfed.cli.join.services import KINDS, JoinRecord, LocalService
+from fleetfed.cli.join.services import KINDS, SERVERS_AND_DEVICE, JoinRecord, LocalService
 from fleetfed.cli.join.settings import parse_changes
 from fleetfed.cli.join.unit import render_unit
 from fleetfed.shared import config
@@ -37,6 +37,10 @@ def main(arguments: Sequence[str]) -> int:
     """Run the command; return its exit code."""
     options = make_parser().parse_args(arguments)
     try:
+        if options.start or options.boot:
+            if len(arguments) > 1:
+                raise ConfigError("--start and --boot take no other argument")
+            return boot.start_services(is_boot=options.boot)
         return _check(options) if options.check else _join(options)
     except BrokenPipeError:
         raise
@@ -71,9 +75,14 @@ def _join(options: argparse.Namespace) -> int:
     if uses_systemd:
         for each in installations:
             render_unit(each.service, each.table)
+        if invitation is not None:
+            systemd.require_writable()
+        systemd.prepare(services)
+        # During an upgrade, a boot must still start the old release.
+        systemd.enable_boot(replace=not options.upgrade_from)
     if invitation is not None and options.first_boot:
         check_date(invitation)
-        first_boot.prepare(invitation, installations[0].table, ["--tpm"] if options.tpm else [])
+        first_boot.prepare(invitation, installations[0].table, tpm=options.tpm)
         return _report(options, {}, "Each copy of this system joins at its next boot. Shut down, and copy the disk.")
     if (uses_systemd or options.run) and any(each.name == "broker" for each in services):
         _require_mosquitto(install=uses_systemd)
@@ -113,18 +122,21 @@ def _start(
     timeout, changed = options.timeout, False
     for each, has_changed in zip(installations, changes, strict=True):
         is_relinked = systemd.hand_over(each.service)
+        if systemd.is_masked(each.service):
+            outcomes[each.service] = Outcome(note="its unit is masked, so it was not started")
+            continue
         changed |= systemd.start(each.service, each.table, restart=has_changed or is_relinked)
         outcomes[each.service] = systemd.wait(each.service, timeout)
         if outcomes[each.service].failure:
             # A service depends on the earlier ones, so waiting is futile after one has failed.
             timeout = 0
     if options.soak:
-        running = [each for each, outcome in outcomes.items() if not outcome.problem_of(Check.PROCESS)]
+        running = [each for each, outcome in outcomes.items() if outcome.checks.get(Check.PROCESS) == ""]
         outcomes |= systemd.soak(running, options.soak)
-    for service, outcome in outcomes.items():
-        if service.name == "device":
-            tried = trial.in_sandbox(service)
-            outcomes[service] = Outcome(outcome.checks | tried.checks, tried.note)
+    for each in installations:
+        if each.service.name == "device":
+            started, tried = outcomes[each.service], trial.in_sandbox(each.service, each.table)
+            outcomes[each.service] = Outcome(started.checks | tried.checks, started.note or tried.note)
     return outcomes, changed
 
 
@@ -162,6 +174,9 @@ def _upgrade(options: argparse.Namespace, installations: list[Installation], cha
     """Switch the services to this release. A problem that the old one has too is reported, but is no failure."""
     only = [f"--only={name}" for name in options.only or ()]
 
+    def try_new() -> upgrade.Outcomes:
+        return {each.service.name: trial.in_sandbox(each.service, each.table) for each in installations}
+
     def start_new() -> upgrade.Outcomes:
         outcomes, _ = _start(options, installations, changes)
         return {service.name: outcome for service, outcome in outcomes.items()}
@@ -170,7 +185,8 @@ def _upgrade(options: argparse.Namespace, installations: list[Installation], cha
         waiting = [f"--timeout={options.timeout}", f"--soak={options.soak}"] if is_patient else ["--timeout=0"]
         return upgrade.run_join(options.upgrade_from.absolute(), [*only, *waiting])
 
-    outcomes = upgrade.upgrade(start_new, start_old)
+    outcomes = upgrade.upgrade(try_new, start_new, start_old)
+    systemd.enable_boot(replace=True)
     _report(options, {each.service: outcomes[each.service.name] for each in installations})
     return 0
 
@@ -218,7 +234,7 @@ def _records(services: Iterable[LocalService]) -> dict[LocalService, JoinRecord]
 
 def _joined(options: argparse.Namespace) -> dict[LocalService, JoinRecord]:
     """Return the records of this machine's servers and its device."""
-    return _records(_service(options, name) for name in KINDS if name != "operator")
+    return _records(_service(options, name) for name in SERVERS_AND_DEVICE)
 
 
 def _services(options: argparse.Namespace, invitation: Invitation | None) -> list[LocalService]:
@@ -354,6 +370,8 @@ def _describe(service: LocalService, outcome: Outcome) -> str:
     if Check.CONNECTION in outcome.checks:
         return "connected"
     if Check.HEALTH not in outcome.checks:
+        if service.control is not None:
+            return "installed"
         return f"installed in {service.directory}. Add --run to start it. If it is running, restart it to apply changes"
     if service.name != "device":
         return "connected"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -11,19 +10,30 @@ from fleetfed.cli.join import systemd
 from fleetfed.cli.join.settings import Table
 from fleetfed.cli.join.unit import render_first_boot
 from fleetfed.shared import toml_text
+from fleetfed.shared.system import layout
 from fleetfed.shared.system.files import DISK, write_atomic
 from fleetfed.shared.trust.invitation import Invitation
 
-INVITATION: Final = systemd.CONTROL / "device.invitation"
-_SETTINGS: Final = systemd.CONTROL / "first-boot.toml"
+INVITATION: Final = layout.CONFIG / "device.invitation"
+_SETTINGS: Final = layout.CONFIG / "first-boot.toml"
+_USE_TPM: Final = layout.CONFIG / "first-boot.tpm"
 
 
-def prepare(invitation: Invitation, settings: Table, arguments: Iterable[str]) -> None:
+def prepare(invitation: Invitation, settings: Table, *, tpm: bool) -> None:
     """Make every copy of this system join as a device when it boots. This also works in a chroot."""
-    text = render_first_boot(INVITATION, _SETTINGS, arguments)
+    if tpm:
+        write_atomic(_USE_TPM, b"")
+    else:
+        _USE_TPM.unlink(missing_ok=True)
     write_atomic(INVITATION, invitation.to_text().encode(), mode=0o600)
     write_atomic(_SETTINGS, toml_text.dumps({"device": settings}).encode(), mode=0o600)
-    systemd.enable("fleetfed-join", text)
+
+
+def start_if_prepared() -> None:
+    """Start the unit that joins, unless it has done its job."""
+    if _SETTINGS.exists():
+        arguments = ["--tpm"] if _USE_TPM.exists() else []
+        systemd.start_unit("fleetfed-join", render_first_boot(INVITATION, _SETTINGS, arguments))
 
 
 def erase_invitation() -> None:

@@ -39,7 +39,7 @@ def readable_paths(service: LocalService, settings: Table) -> list[Path]:
         is_private = os.path.exists(each) and not each.stat().st_mode & stat.S_IXOTH
         if str(each) in _HIDDEN or is_private:
             raise ConfigError(
-                f"the account fleetfed-{service.name} cannot use {each}. Put data in a readable directory of its own, "
+                f"the account {service.account} cannot use {each}. Put data in a readable directory of its own, "
                 "such as /srv/data, and software in /opt"
             )
     return sorted(hidden)
@@ -99,6 +99,6 @@ def _resolve(service: LocalService, path: Path, links: int = 0) -> Path | None:
 
 def _is_owned(service: LocalService, path: Path) -> bool:
     try:
-        return path.lstat().st_uid == pwd.getpwnam(f"fleetfed-{service.name}").pw_uid
+        return path.lstat().st_uid == pwd.getpwnam(service.account).pw_uid
     except (KeyError, OSError, ValueError):
         return False

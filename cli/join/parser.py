@@ -52,6 +52,8 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="PROGRAM",
         help="the old release's `fleetfed`; return to it if it passes a check that this release fails",
     )
+    add("--start", action="store_true", help="only start the services that have joined, and do not wait")
+    add("--boot", action="store_true", help="for fleetfed.service: as --start, and a prepared disk image joins")
     add("--json", action="store_true", help="print JSON")
     add = parser.add_argument_group("devices").add_argument
     add("--data", type=Path, metavar="PATH", help="the file or directory with the training data")

@@ -63,6 +63,7 @@ KINDS: Final = {
     "operator": _Kind("operator.toml", "sdk.client.control:OperatorConfig", "coordinator", _CLOUD, ""),
 }
 """Services start in this order. A machine has only some roles' libraries, so each schema is imported on demand."""
+SERVERS_AND_DEVICE: Final = tuple(name for name in KINDS if name != "operator")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,6 +120,11 @@ class LocalService:
     name: str
     directory: Path
     control: Path | None = None
+
+    @property
+    def account(self) -> str:
+        """The name of its account, its group and its unit under systemd."""
+        return f"fleetfed-{self.name}"
 
     @property
     def config_file(self) -> Path:

@@ -7,9 +7,11 @@ import json
 import math
 import os
 import pwd
+import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,28 +22,26 @@ from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
-from fleetfed.cli.join.unit import render_unit, unit_word
+from fleetfed.cli.join.unit import boot_program, render_boot, render_unit, unit_word
 from fleetfed.shared.assignments import split_assignment
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.system import console, health
-from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system import console, health, layout
+from fleetfed.shared.system.files import other_owner, write_atomic
 
-_UNITS: Final = Path("/etc/systemd/system")
-_TEMPORARY_UNITS: Final = Path("/run/systemd/system")
-CONTROL: Final = Path("/etc/fleetfed")
-"""Holds a directory of root's for each service, with its settings and its record."""
-_LINKS: Final = Path("/var/lib/fleetfed")
-"""Where applications look for the released models."""
+_UNITS: Final = Path("/run/systemd/system")
+"""Units last for one boot; `boot` explains why."""
+_PERMANENT_UNITS: Final = Path("/etc/systemd/system")
 _SETTLE: Final = 10.0
 """Seconds for which a connected service may still wait for the fleet's retained messages."""
 _STEADY: Final = 3.0
 """Seconds that a connection must last. A broker accepts a member that its access list lacks, until that publishes."""
+_IDENTITY_BYTES: Final = 1 << 18
 
 
 def local_service(name: str) -> LocalService:
     """Return a service with the directories that it has under systemd."""
-    return LocalService(name, Path("/var/lib") / f"fleetfed-{name}", CONTROL / name)
+    return LocalService(name, layout.STATE / name, layout.CONFIG / name)
 
 
 def require_root(*, booted: bool = True) -> None:
@@ -61,22 +61,69 @@ def install_mosquitto() -> None:
         _run("systemctl", "disable", "--now", "mosquitto")
 
 
+def prepare(services: Sequence[LocalService]) -> None:
+    """Create the accounts and root's directories. A machine that cannot do that has not used its invitation yet.
+
+    Raises:
+        ConfigError: Another account controls the directory, or a unit in ``/etc`` would hide the service's.
+        CommandFailedError: A system command failed.
+    """
+    if other_owner(layout.CONFIG):
+        raise ConfigError(f"{layout.STATE} must belong to root. Move that directory away, or use --dir")
+    for directory in (layout.STATE, layout.CONFIG):
+        directory.mkdir(exist_ok=True)
+        directory.chmod(0o755)
+    for service in services:
+        hiding = _PERMANENT_UNITS / f"{service.account}.service"
+        if hiding.is_file():
+            raise ConfigError(f"{hiding} would hide the service's unit. Delete it, and use `systemctl edit` instead")
+        try:
+            pwd.getpwnam(service.account)
+        except KeyError:
+            home = f"--home-dir={service.directory}"
+            _run("useradd", "--system", "--user-group", home, "--shell=/usr/sbin/nologin", service.account)
+
+
+def require_writable() -> None:
+    """Raise `ConfigError` unless the machine can keep an identity."""
+    try:
+        layout.STATE.mkdir(exist_ok=True)
+        with tempfile.TemporaryFile(dir=layout.STATE, buffering=0) as file:
+            file.write(bytes(_IDENTITY_BYTES))
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write to {layout.STATE}: {error.strerror}. Mount a writable partition there, and join again"
+        ) from error
+
+
+def enable_boot(*, replace: bool) -> None:
+    """Make a release from pip start the services at boot, unless another does and ``replace`` is false."""
+    path = _PERMANENT_UNITS / "fleetfed.service"
+    if layout.is_packaged() or (path.exists() and not replace):
+        return
+    text = render_boot(boot_program()).encode()
+    if not path.exists() or path.read_bytes() != text:
+        write_atomic(path, text)
+    _run("systemctl", "enable", path.name)
+
+
+def is_masked(service: LocalService) -> bool:
+    """Return whether the owner keeps the service off, for example to run it on a timer."""
+    return (_PERMANENT_UNITS / f"{service.account}.service").is_char_device()
+
+
 def hand_over(service: LocalService) -> bool:
-    """Create the account, give it its directory, and let it read its settings. Return whether their link changed.
+    """Give the account its directory, and let it read its settings. Return whether their link changed.
 
     Raises:
         CommandFailedError: A system command failed.
     """
-    name, directory = service.directory.name, service.directory
-    try:
-        pwd.getpwnam(name)
-    except KeyError:
-        _run("useradd", "--system", "--user-group", "--home-dir", str(directory), "--shell", "/usr/sbin/nologin", name)
+    name, directory = service.account, service.directory
     # A service cannot give its directory back to root, so it has never had access to one that root owns.
     if not directory.lstat().st_uid:
         _run("chown", "-R", "-h", "-P", f"{name}:", str(directory))
-    for each in (CONTROL, service.settings_file.parent):
-        each.chmod(0o755)
+    service.settings_file.parent.chmod(0o755)
     shutil.chown(service.settings_file, "root", name)
     service.settings_file.chmod(0o640)
     return bool(as_owner(directory, lambda: _link_settings(service)))
@@ -101,7 +148,7 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     Raises:
         CommandFailedError: A system command failed.
     """
-    name, record = service.directory.name, service.record()
+    name, record = service.account, service.record()
     if service.name == "device":
         _link_releases(service.directory / settings["state"])
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
@@ -113,31 +160,30 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     changed = restart or not path.exists() or path.read_bytes() != text.encode()
     if changed and path.exists():
         _run("systemctl", "stop", name)
-    enable(name, text)
-    _run("systemctl", "start", "--no-block", name)
+    start_unit(name, text)
     return changed
 
 
-def enable(name: str, text: str) -> None:
-    """Write a unit unless it is up to date, and enable it."""
+def start_unit(name: str, text: str) -> None:
+    """Write a unit unless it is up to date, and start it without waiting."""
     path = _UNITS / f"{name}.service"
     if not path.exists() or path.read_bytes() != text.encode():
         write_atomic(path, text.encode())
-    _run("systemctl", "enable", name)
+    # The owner may also have changed a drop-in.
+    _run("systemctl", "daemon-reload")
+    _run("systemctl", "start", "--no-block", name)
 
 
 def _link_releases(state: Path) -> None:
-    if not _LINKS.exists():
-        _LINKS.mkdir()
-        _LINKS.chmod(0o755)
+    """Link the released models to where applications look for them."""
     for name in ("release", "tasks"):
         with suppress(FileExistsError):
-            (_LINKS / name).symlink_to(state / name)
+            (layout.STATE / name).symlink_to(state / name)
 
 
 def wait(service: LocalService, seconds: float) -> Outcome:
     """Wait until a service is connected or has exited, and check it."""
-    name, deadline = service.directory.name, time.monotonic() + seconds
+    name, deadline = service.account, time.monotonic() + seconds
     since = math.inf
     while True:
         unit = _show(name, "ActiveState", "SubState", "MainPID")
@@ -163,11 +209,11 @@ def wait(service: LocalService, seconds: float) -> Outcome:
 
 def soak(services: Sequence[LocalService], seconds: float) -> dict[LocalService, Outcome]:
     """Let the services run, and check them again."""
-    before = {each: _show(each.directory.name, "ActiveState", "InvocationID") for each in services}
+    before = {each: _show(each.account, "ActiveState", "InvocationID") for each in services}
     time.sleep(seconds)
     outcomes = {}
     for each in services:
-        name = each.directory.name
+        name = each.account
         was_queued = before[each]["ActiveState"] == "inactive"
         if was_queued or _show(name, "InvocationID")["InvocationID"] == before[each]["InvocationID"]:
             outcomes[each] = wait(each, 0)
@@ -176,9 +222,14 @@ def soak(services: Sequence[LocalService], seconds: float) -> dict[LocalService,
     return outcomes
 
 
-def unit_text(service: LocalService) -> str:
-    """Return a service's unit, followed by its drop-ins. Only root can write either."""
-    return _run("systemctl", "cat", "--no-pager", f"{service.directory.name}.service")
+def unit_text(service: LocalService, settings: Table) -> str:
+    """Return the unit that this release gives a service, followed by its drop-ins. Only root can write those."""
+    record = service.record()
+    parts = [render_unit(service, settings, tpm=bool(record and record.tpm))]
+    for path in shlex.split(_show(service.account, "DropInPaths").get("DropInPaths", "")):
+        with suppress(FileNotFoundError):
+            parts.append(Path(path).read_text())
+    return "\n\n".join(parts)
 
 
 def run_once(name: str, text: str) -> str:
@@ -187,14 +238,17 @@ def run_once(name: str, text: str) -> str:
     Raises:
         CommandFailedError: A system command failed.
     """
-    path = _TEMPORARY_UNITS / f"{name}.service"
+    path = _UNITS / f"{name}.service"
     # A drop-in may hold secrets.
     write_atomic(path, text.encode(), mode=0o600)
     try:
         with suppress(CommandFailedError):
             _run("systemctl", "start", path.name)
         unit = _show(path.name, "Result", "ExecMainStatus")
-        return f"{unit['Result']}, status {unit['ExecMainStatus']}"
+        ending = f"{unit['Result']}, status {unit['ExecMainStatus']}"
+        if unit["Result"] != "success":
+            ending += f": {_last_line(name)}"
+        return ending
     finally:
         for verb in ("stop", "reset-failed"):
             with suppress(CommandFailedError):
@@ -208,8 +262,11 @@ def _show(name: str, *properties: str) -> dict[str, str]:
 
 
 def _last_words(name: str, event: str) -> str:
-    log = _run("journalctl", f"_SYSTEMD_UNIT={name}.service", "--lines=1", "--output=cat").strip()
-    return f"{event}: {log}. See `journalctl -u {name}`"
+    return f"{event}: {_last_line(name)}. See `journalctl -u {name}`"
+
+
+def _last_line(name: str) -> str:
+    return _run("journalctl", f"_SYSTEMD_UNIT={name}.service", "--lines=1", "--output=cat").strip()
 
 
 def _run(*command: str) -> str:

@@ -1,4 +1,4 @@
-"""Run a device's trial step as the device's account, and never as root. Its output is as untrusted as the device."""
+"""Run a service's trial as the service's account, and never as root. Its output is as untrusted as the service."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from fleetfed.cli.join import systemd
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
+from fleetfed.cli.join.settings import Table
 from fleetfed.cli.join.unit import render_trial
 from fleetfed.shared.wire.tasks import DEFAULT
 
@@ -25,21 +26,34 @@ _INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
 _CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING)
 
 
-def in_sandbox(device: LocalService) -> Outcome:
-    """Run the trial in a copy of the device's unit, with the owner's additions to that unit.
+def in_sandbox(service: LocalService, settings: Table) -> Outcome:
+    """Run the trial in a copy of the service's unit, with the owner's additions to that unit.
+
+    A device trains one step. A server only loads its program, because opening its state could migrate that.
 
     Raises:
         CommandFailedError: A system command failed.
     """
+    if service.name == "device":
+        return _parse(*_run_in_sandbox(service, settings, _command(service)))
+    command = [sys.executable, "-P", "-m", "fleetfed.cli.join.load", service.name]
+    output, ending = _run_in_sandbox(service, settings, command)
+    if output.strip() == b"loaded":
+        return Outcome({Check.PROCESS: ""})
+    return Outcome({Check.PROCESS: f"its program does not load ({ending})"})
+
+
+def _run_in_sandbox(service: LocalService, settings: Table, command: list[str]) -> tuple[bytes, str]:
+    """Return what the command printed, and how it ended."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-", dir="/run") as directory:
         # Unlike a file, a pipe holds only so much. Its writer then waits until the time is up.
         pipe = Path(directory) / "output"
         os.mkfifo(pipe, 0o600)
         with open(os.open(pipe, os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as reader:
-            text = render_trial(device, systemd.unit_text(device), _command(device), output=pipe, seconds=SECONDS)
+            text = render_trial(service, systemd.unit_text(service, settings), command, output=pipe, seconds=SECONDS)
             ending = systemd.run_once(f"fleetfed-trial-{os.getpid()}", text)
             output = reader.read(_MAX_OUTPUT) or b""
-    return _parse(output, f"{ending}. See `journalctl -t fleetfed-trial`")
+    return output, f"{ending}. See `journalctl -t fleetfed-trial`"
 
 
 def without_systemd(device: LocalService) -> Outcome:

@@ -12,6 +12,7 @@ from fleetfed.cli.join import mounts
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import layout
 
 _UNIT: Final = """\
 # Written by `fleetfed join`. Change it with `systemctl edit fleetfed-{name}`.
@@ -32,7 +33,7 @@ RestartSec=5
 TimeoutStartSec=180
 TimeoutStopSec=30
 WatchdogSec=60
-StateDirectory=fleetfed-{name}
+StateDirectory=fleetfed/{name}
 StateDirectoryMode=0710
 UMask=0077
 Environment=PYTHONUNBUFFERED=1 OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1
@@ -64,9 +65,6 @@ SystemCallFilter=@system-service
 SystemCallFilter=~@privileged @resources
 SystemCallErrorNumber=EPERM
 {own}
-
-[Install]
-WantedBy=multi-user.target
 """
 _OWN: Final = {
     "enroller": ("MemoryMax=512M",),
@@ -116,6 +114,20 @@ ExecStart={command}
 ExecStopPost=/bin/sh -c 'test "$$EXIT_STATUS" != 0 || rm {settings}'
 Restart=on-failure
 RestartSec=60
+"""
+
+_BOOT: Final = """\
+# Part of FleetFed. To keep one service off, use `systemctl mask`.
+[Unit]
+Description=Start the FleetFed services that have joined
+RequiresMountsFor={state}
+ConditionPathIsDirectory={config}
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart={command} join --boot
+Restart=on-failure
+RestartSec=60
 
 [Install]
 WantedBy=multi-user.target
@@ -152,8 +164,20 @@ def render_trial(service: LocalService, unit: str, command: Iterable[str], *, ou
 
 def render_first_boot(invitation: Path, settings: Path, arguments: Iterable[str]) -> str:
     """Return the unit that runs `fleetfed join` until it succeeds, and then deletes the settings that enable it."""
-    join = [sys.executable, "-P", "-m", "fleetfed.cli", "join", str(invitation), "--settings", str(settings)]
+    join = [*boot_program(), "join", str(invitation), "--settings", str(settings)]
     return _FIRST_BOOT.format(settings=unit_word(settings), command=_command([*join, *arguments]))
+
+
+def boot_program() -> list[str]:
+    """Return the `fleetfed` that a unit runs later. For the packages, it follows their upgrades."""
+    if layout.is_packaged():
+        return [str(layout.CURRENT / "bin/fleetfed")]
+    return [sys.executable, "-P", "-m", "fleetfed.cli"]
+
+
+def render_boot(program: Iterable[str]) -> str:
+    """Return the only permanent unit, which lets ``program``, a `fleetfed`, write and start the others."""
+    return _BOOT.format(state=layout.STATE, config=layout.CONFIG, command=_command(program))
 
 
 def unit_word(value: str | Path) -> str:

@@ -21,10 +21,13 @@ _Problems = dict[tuple[str, str], str]
 """The problem of each check, by its service and its name."""
 
 
-def upgrade(start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outcomes]) -> Outcomes:
+def upgrade(
+    try_new: Callable[[], Outcomes], start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outcomes]
+) -> Outcomes:
     """Switch the services to the new release, and return its outcomes.
 
     Args:
+        try_new: Runs the new release's trials, while the services still run from the old one.
         start_new: Runs the services from the new release, and checks them.
         start_old: The same for the old release. Its argument is whether to wait as long as ``start_new`` does.
 
@@ -32,15 +35,26 @@ def upgrade(start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outco
         CommandFailedError: The new release is worse. The services run from the old one again.
     """
     before = _problems(start_old(False))
+    worse = {}
+    for key, problem in _failed(try_new(), before).items():
+        if _is_self_contained(key) and before.get(key) == "":
+            worse[key] = problem
+    if worse:
+        raise CommandFailedError(f"not switched, because {_describe(worse)}")
+
     try:
         outcomes, worse = _compare(before, start_new, start_old)
     except BaseException:
         start_old(False)
         raise
     if worse:
-        found = "; ".join(f"{service} {check}: {problem}" for (service, check), problem in worse.items())
-        raise CommandFailedError(f"rolled back, because this release fails checks that the old one passes: {found}")
+        raise CommandFailedError(f"rolled back, because {_describe(worse)}")
     return outcomes
+
+
+def _describe(worse: _Problems) -> str:
+    found = "; ".join(f"{service} {check}: {problem}" for (service, check), problem in worse.items())
+    return f"this release fails checks that the old one passes: {found}"
 
 
 def _compare(

@@ -6,13 +6,23 @@ import importlib.util
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import layout
+
+_PACKAGED: Final = ("audio", "dask", "images", "mlflow", "parquet", "pkcs11", "postgres", "privacy", "s3")
 
 
 def how_to_install(extra: str) -> str:
-    """Return the command that installs an extra, even if FleetFed itself was installed from a clone."""
-    return f"pip install 'fleetfed[{extra}]'"
+    """Return how to install an extra, in the way that FleetFed itself was installed."""
+    if not layout.is_packaged():
+        return f"pip install 'fleetfed[{extra}]'"
+    if extra == "coordinator":
+        return "install the package fleetfed-server"
+    if extra in _PACKAGED:
+        return f"install the package fleetfed-{extra}"
+    return f"put the libraries of the extra {extra} into {layout.LIBRARIES}"
 
 
 def require(extra: str, *modules: str, purpose: str) -> None:

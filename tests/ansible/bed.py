@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +15,9 @@ from typing import Any, Final
 
 from fleetfed_testing.waiting import PATIENCE
 
+from deploy.packages.build import build_hub
+from tests.packages.builds import ARCHITECTURE, SOURCES, code_package, library_package
+
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
 NAME: Final = "fleetfed-test-hosts"
@@ -23,19 +25,19 @@ HUB, CLOUD, FIRST, SECOND = HOSTS = ("hub", "cloud", "d-1", "d-2")
 ADDRESSES: Final = {host: f"10.213.7.{number}" for number, host in enumerate(HOSTS, 10)}
 SECRET: Final = 'hunter2 "a" \\ $b'
 _SYSTEMS: Final = {"ubuntu": ("ubuntu:24.04", ""), "debian": ("debian:bookworm-slim", "python3-venv")}
-"""The base and the packages of each image. One host that lacks the packages is enough to test their installation."""
-_DEBIAN: Final = ROOT / "tests" / "containers" / "standins" / "debian.sh"
+"""The base and the packages of each image."""
+DEBIAN: Final = ROOT / "tests" / "containers" / "standins" / "debian.sh"
 _CA: Final = Path("/etc/ssl/certs/ca-certificates.crt")
-_PACKAGES: Final = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
-_FLAGS: Final = (
+SYSTEMD_FLAGS: Final = (
     # SYS_PTRACE, which a real machine's systemd has: it could not see itself behind ProtectProc with PrivateUsers.
     *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE"),
     *("--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined"),
     *("--tmpfs", "/run", "--tmpfs", "/run/lock", "--tmpfs", "/tmp"),
     *("-v", "/sys/fs/cgroup:/sys/fs/cgroup", "-e", "container=docker"),
-    # On the machine's own file system: fuse-overlayfs, which some engines have, knows no set-group-id directories.
-    *("-v", "/var/lib", "-v", "/opt", "-v", "/home"),
 )
+# On the machine's own file system: fuse-overlayfs, which some engines have, knows no set-group-id directories.
+VOLUMES: Final = ("-v", "/var/lib", "-v", "/opt", "-v", "/home")
+_FLAGS: Final = (*SYSTEMD_FLAGS, *VOLUMES)
 
 
 def environment() -> Path:
@@ -49,7 +51,7 @@ def environment() -> Path:
             venv.create(directory, with_pip=True)
         wanted, installed = HERE / "requirements.txt", directory / "requirements.txt"
         if not installed.exists() or installed.read_text() != wanted.read_text():
-            _run(directory / "bin" / "pip", "install", "--quiet", "-r", wanted)
+            run(directory / "bin" / "pip", "install", "--quiet", "-r", wanted)
             installed.write_text(wanted.read_text())
     return directory / "bin"
 
@@ -117,10 +119,10 @@ class Bed(ControlNode):
         """Start bare hosts, and write the inventory."""
         self.down()
         self._images()
-        _run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
-        _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "ssh")
+        run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
+        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "ssh")
         for host in HOSTS:
-            _run("docker", "run", "-d", "--name", f"{NAME}-{host}", "--hostname", host, "--network", NAME,
+            run("docker", "run", "-d", "--name", f"{NAME}-{host}", "--hostname", host, "--network", NAME,
                  "--ip", ADDRESSES[host], *_FLAGS, f"{NAME}/{'ubuntu' if host == HUB else 'debian'}")  # fmt: skip
             self.shell(host, "cat > /root/.ssh/authorized_keys", stdin=(self.directory / "ssh.pub").read_text())
         for host in HOSTS:
@@ -130,50 +132,47 @@ class Bed(ControlNode):
 
     def down(self) -> None:
         """Remove containers and network."""
-        _run("docker", "rm", "-f", "-v", *(f"{NAME}-{host}" for host in HOSTS), check=False)
-        _run("docker", "network", "rm", NAME, check=False)
+        run("docker", "rm", "-f", "-v", *(f"{NAME}-{host}" for host in HOSTS), check=False)
+        run("docker", "network", "rm", NAME, check=False)
 
     def power(self, action: str, *hosts: str) -> None:
         """``stop``, ``start`` or ``restart`` hosts."""
-        _run("docker", action, *(f"{NAME}-{host}" for host in hosts))
+        run("docker", action, *(f"{NAME}-{host}" for host in hosts))
         for host in hosts if action != "stop" else ():
             self.wait(host, "systemctl is-active ssh")
 
     def clone(self, source: str, target: str, paths: str) -> None:
         """Copy files from one host to another, with their owners."""
         pack = f"docker exec {NAME}-{source} sh -c 'tar c {paths}'"
-        _run("sh", "-c", f"{pack} | docker exec -i {NAME}-{target} tar x --numeric-owner -C /")
+        run("sh", "-c", f"{pack} | docker exec -i {NAME}-{target} tar x --numeric-owner -C /")
 
     def put(self, host: str, file: Path, target: str) -> None:
         """Copy a file to a host."""
-        _run("sh", "-c", f"docker exec -i {NAME}-{host} install -D -m 644 /dev/stdin {target} < {file}")
+        run("sh", "-c", f"docker exec -i {NAME}-{host} install -D -m 644 /dev/stdin {target} < {file}")
 
-    def source(self, version: str, *, broken: bool = False) -> str:
-        """Return a source tree with another version. If it is ``broken``, its device exits at once."""
-        directory = self.directory / "source" / version
+    def packages(self, version: str, fault: str = "") -> str:
+        """Return a directory like that of `make packages`, with another version and one of `FAULTS`."""
+        directory = self.directory / "packages" / version
         shutil.rmtree(directory, ignore_errors=True)
-        for name in _PACKAGES:
-            shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
-        for name in ("pyproject.toml", "hatch_build.py", "README.md"):
-            shutil.copy(ROOT / name, directory / name)
-        path = directory / "shared" / "version.py"
-        path.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', path.read_text()))
-        if broken:
-            (directory / "device" / "__main__.py").write_text("raise SystemExit('broken on purpose')\n")
+        out = directory / ARCHITECTURE
+        code_package(version, out, fault)
+        build_hub(out)
+        for name in ("runtime", "server"):
+            shutil.copy(library_package(name), out)
         return str(directory)
 
     def shell(self, host: str, command: str, *, stdin: str = "", check: bool = True) -> str:
         """Run a shell command as root on a host; return its output."""
-        done = _run("docker", "exec", "-i", f"{NAME}-{host}", "sh", "-ec", command, stdin=stdin, check=check)
+        done = run("docker", "exec", "-i", f"{NAME}-{host}", "sh", "-ec", command, stdin=stdin, check=check)
         return done.stdout.strip()
 
     def wait(self, host: str, command: str) -> None:
         """Repeat a shell command until it succeeds."""
-        _run("docker", "exec", f"{NAME}-{host}", "timeout", PATIENCE, "sh", "-c", f"until {command}; do sleep 1; done")
+        run("docker", "exec", f"{NAME}-{host}", "timeout", PATIENCE, "sh", "-c", f"until {command}; do sleep 1; done")
 
     def _images(self) -> None:
-        _run("sh", _DEBIAN)
-        _run("sh", HERE / "ubuntu.sh")
+        run("sh", DEBIAN)
+        run("sh", HERE / "ubuntu.sh")
         for system in _SYSTEMS:
             _build_image(system, self.directory / "image")
 
@@ -196,7 +195,7 @@ class Bed(ControlNode):
             # The broker goes by certificates, and ignores these.
             "fleetfed_broker_username": "bed",
             "fleetfed_broker_password": SECRET,
-            "common_source": self.source("0.1.0"),
+            "common_packages": self.packages("0.1.0"),
             "common_coordinator_extras": [],
             "common_data_extras": [],
             "common_soak_seconds": 2,
@@ -233,16 +232,16 @@ class LoneHost:
     def up(self, directory: Path) -> None:
         """Start the host, and install this source tree."""
         self.down()
-        _run("sh", _DEBIAN)
+        run("sh", DEBIAN)
         _build_image("debian", directory / "image")
-        _run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian")
+        run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian")
         # Booting empties /tmp, which pip uses.
         self.wait("systemctl is-active ssh")
         constraints = "deploy/requirements/constraints.txt"
-        files = " ".join((*_PACKAGES, "pyproject.toml", "hatch_build.py", "README.md", constraints))
+        files = " ".join((*SOURCES, constraints))
         self.shell("mkdir /opt/source")
         pack = f"tar c -C {ROOT} --exclude __pycache__ {files}"
-        _run("sh", "-c", f"{pack} | docker exec -i {self.name} tar x -C /opt/source")
+        run("sh", "-c", f"{pack} | docker exec -i {self.name} tar x -C /opt/source")
         self.shell(
             f"python3 -m venv /opt/venv; cd /opt/source; /opt/venv/bin/pip install -q -c {constraints} "
             "'.[coordinator,gateway,device]'; ln -s /opt/venv/bin/fleetfed /usr/local/bin"
@@ -250,11 +249,11 @@ class LoneHost:
 
     def down(self) -> None:
         """Remove the container."""
-        _run("docker", "rm", "-f", "-v", self.name, check=False)
+        run("docker", "rm", "-f", "-v", self.name, check=False)
 
     def shell(self, command: str, *, stdin: str = "", user: str = "root") -> str:
         """Run a shell command; return its output."""
-        return _run("docker", "exec", "-i", "-u", user, self.name, "sh", "-ec", command, stdin=stdin).stdout.strip()
+        return run("docker", "exec", "-i", "-u", user, self.name, "sh", "-ec", command, stdin=stdin).stdout.strip()
 
     def wait(self, command: str) -> None:
         """Repeat a shell command until it succeeds."""
@@ -267,10 +266,10 @@ def _build_image(system: str, context: Path) -> None:
     shutil.copy(HERE / "Dockerfile.host", context / "Dockerfile")
     shutil.copy(_CA, context / _CA.name)
     arguments = ("--build-arg", f"BASE={base}", "--build-arg", f"PACKAGES={packages}")
-    _run("docker", "build", "-q", *arguments, "-t", f"{NAME}/{system}", context)
+    run("docker", "build", "-q", *arguments, "-t", f"{NAME}/{system}", context)
 
 
-def _run(*command: Any, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[str]:
+def run(*command: Any, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[str]:
     done = subprocess.run([str(each) for each in command], input=stdin, text=True, capture_output=True)
     if check and done.returncode:
         raise RuntimeError(f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}")

@@ -9,7 +9,6 @@ import json
 import os
 import re
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,12 +18,12 @@ from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import wait_until
 
 from fleetfed.models import zoo
-from tests.ansible.bed import ADDRESSES, CLOUD, FIRST, HOSTS, HUB, ROOT, SECOND, SECRET, Bed
+from tests.ansible.bed import ADDRESSES, CLOUD, FIRST, HOSTS, HUB, SECOND, SECRET, Bed
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600), pytest.mark.xdist_group("ansible")]
 
-JOIN = "/opt/fleetfed/current/bin/fleetfed join"
-DEVICE = "/var/lib/fleetfed-device"
+JOIN = "fleetfed join"
+DEVICE = "/var/lib/fleetfed/device"
 APPLICATION = """
 [Service]
 User=vision
@@ -69,7 +68,7 @@ def process_file(bed: Bed, host: str, service: str, name: str) -> str:
 
 
 def running_release(bed: Bed, host: str, service: str = "device") -> str:
-    return process_file(bed, host, service, "cmdline").split("/")[3]
+    return process_file(bed, host, service, "cmdline").split("/")[4]
 
 
 def members(bed: Bed) -> set[str]:
@@ -111,8 +110,8 @@ def test_second_run_and_check_mode_change_nothing(bed: Bed) -> None:
 
 def test_copy_of_a_joined_disk_gets_its_own_identity_on_request(bed: Bed) -> None:
     bed.power("start", SECOND)
-    system = "/etc/passwd /etc/group /etc/shadow /etc/gshadow /etc/systemd/system/fleetfed-device.service*"
-    bed.clone(FIRST, SECOND, f"/opt/fleetfed /etc/fleetfed {DEVICE} {system}")
+    bed.clone(FIRST, SECOND, "/var/cache/fleetfed /var/lib/fleetfed")
+    bed.shell(SECOND, "dpkg -i /var/cache/fleetfed/*.deb")
     play = bed.play("site", "--limit", SECOND)
     assert play.returncode
     assert f"has the identity {FIRST}, but should be {SECOND}" in play.output
@@ -124,7 +123,7 @@ def test_copy_of_a_joined_disk_gets_its_own_identity_on_request(bed: Bed) -> Non
 def test_secrets_reach_only_their_service(bed: Bed) -> None:
     assert f"PGPASSWORD={SECRET}" in process_file(bed, CLOUD, "coordinator", "environ").split("\0")
     assert "hunter2" not in bed.shell(CLOUD, "systemctl show fleetfed-coordinator; journalctl")
-    file = "/etc/fleetfed/gateway.broker.password"
+    file = "/var/lib/fleetfed/config/gateway.broker.password"
     assert bed.shell(HUB, f"stat -c '%U %a' {file}; cat {file}") == f"fleetfed-gateway 400\n{SECRET}"
 
 
@@ -139,12 +138,13 @@ def test_application_is_notified_of_a_release_and_can_read_no_keys_or_data(bed: 
     bed.wait(FIRST, f"grep -E '\"version\": ?{latest}\\b' /var/lib/vision/model.json")
     readable = "while read -r file; do test -r $file && echo $file; done; true"
     found = bed.shell(
-        FIRST, f"find {DEVICE} /var/lib/fleetfed-inputs /etc/fleetfed -type f | runuser -u vision -- sh -c '{readable}'"
+        FIRST,
+        f"find /var/lib/fleetfed -type f | runuser -u vision -- sh -c '{readable}'",
     ).split()
     assert found
     others = [file for file in found if not file.startswith(f"{DEVICE}/state/release/versions/")]
     # The device reads its settings through its group. They name its passwords' files, which stay private.
-    assert others == ["/etc/fleetfed/device/device.toml"]
+    assert others == ["/var/lib/fleetfed/config/device/device.toml"]
 
 
 def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) -> None:
@@ -170,7 +170,7 @@ def test_site_replaces_a_gateways_keys_and_applies_a_new_policy_task_and_passwor
     ).succeeded()
     assert members(bed) & {"g-north", "g-north-2"} == {"g-north-2"}
     assert_no_member_keys(bed)
-    assert "password" not in bed.shell(HUB, "ls /etc/fleetfed")
+    assert "password" not in bed.shell(HUB, "ls /var/lib/fleetfed/config")
     bed.fleetfed("release", "promote", "1", "--task", "b", "--timeout", "60")
     bed.wait(HUB, "test -f /var/lib/fleetfed/tasks/b/release/model.json")
     assert_trains(bed, 3, "plain")
@@ -189,26 +189,24 @@ def test_rotate_fails_until_the_renewal_is_signed(bed: Bed) -> None:
 
 def test_failed_upgrade_stops_at_the_first_device_and_rolls_it_back(bed: Bed) -> None:
     old = running_release(bed, FIRST)
-    play = bed.play("upgrade", "--limit", f"{FIRST},{SECOND}", common_source=bed.source("0.1.1", broken=True))
+    play = bed.play("upgrade", "--limit", f"{FIRST},{SECOND}", common_packages=bed.packages("0.1.1", "crash"))
     assert play.returncode
     assert "broken on purpose" in play.output
-    assert f"is back on {old}" in play.output
+    assert f"stays on {old}" in play.output
     assert running_release(bed, FIRST) == old
     bed.shell(FIRST, f"{JOIN} --check")
-    assert "0.1.1" not in bed.shell(SECOND, "ls /opt/fleetfed")
+    assert "0.1.1" not in bed.shell(SECOND, "ls /opt/fleetfed/releases")
 
 
-def test_upgrade_from_a_wheel_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None:
+def test_upgrade_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None:
     old = running_release(bed, SECOND)
-    bed.run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", cwd=bed.source("0.1.2")).succeeded()
-    (wheel,) = bed.directory.glob("source/0.1.2/dist/*.whl")
     bed.power("stop", FIRST)
-    play = bed.play("upgrade", "--limit", f"!{CLOUD}", common_source="", common_wheel=str(wheel)).succeeded()
+    play = bed.play("upgrade", "--limit", f"!{CLOUD}", common_packages=bed.packages("0.1.2")).succeeded()
     bed.power("start", FIRST)
     assert f'later with --limit {FIRST}"' in play.output
     for host, service in ((HUB, "enroller"), (HUB, "broker"), (HUB, "gateway"), (SECOND, "device")):
         assert running_release(bed, host, service).startswith("0.1.2-")
-    bed.play("upgrade", "--limit", SECOND, common_release=old).succeeded()
+    bed.play("upgrade", "--limit", f"{FIRST},{SECOND}").succeeded()
     assert running_release(bed, SECOND) == old
     assert_trains(bed, 3)
 
@@ -234,9 +232,10 @@ def test_site_with_its_own_broker_joins_and_decommission_leaves_nothing(bed: Bed
 
 
 def test_servers_join_a_new_fleet_by_hand(bed: Bed) -> None:
-    remove = (ROOT / "ansible/roles/common/files/remove.sh").read_text().replace("rm -rf /opt/fleetfed", "")
+    bed.clone(FIRST, SECOND, "/var/cache/fleetfed")
+    bed.shell(SECOND, "dpkg -i /var/cache/fleetfed/*.deb")
     for host in HOSTS:
-        bed.shell(host, remove)
+        bed.shell(host, "systemctl stop 'fleetfed-*'; rm -rf /var/lib/fleetfed/* /etc/systemd/system/fleetfed-*")
     shutil.rmtree(bed.directory / ".config")
     made = bed.fleetfed("init", "acme", "--hub", ADDRESSES[HUB], "--model", "digits", "--minimum-cohort", "2")
     hub, coordinator = ((bed.directory / made["invitations"][name]).read_text() for name in ("hub", "coordinator"))
@@ -245,13 +244,12 @@ def test_servers_join_a_new_fleet_by_hand(bed: Bed) -> None:
     assert ": connected" in bed.shell(CLOUD, f"{JOIN} -", stdin=coordinator)
 
 
-def test_device_joins_with_software_and_data_in_a_private_home(bed: Bed) -> None:
-    bed.shell(SECOND, "useradd -m pi; chmod 700 /home/pi; python3 -m venv --without-pip /home/pi/venv")
-    bed.clone(FIRST, SECOND, "--transform s,^,home/pi/venv/, -C /opt/fleetfed/current lib")
+def test_device_joins_with_data_in_a_private_home(bed: Bed) -> None:
+    bed.shell(SECOND, "useradd -m pi; chmod 700 /home/pi")
     bed.put(SECOND, bed.directory / f"{SECOND}.npz", "/home/pi/data/digits.npz")
     bed.shell(SECOND, "chown -R pi: /home/pi")
     line = bed.fleetfed("invite", "device")["invitation"]
-    command = f"cd /home/pi; venv/bin/python -m fleetfed.cli join {line} --data data/digits.npz"
+    command = f"cd /home/pi; {JOIN} {line} --data data/digits.npz"
     assert bed.shell(SECOND, command).endswith(": connected")
     assert json.loads(bed.shell(SECOND, f"{command} --json"))["changed"] is False
 
@@ -261,11 +259,10 @@ def test_after_a_reboot_members_rejoin_and_copies_of_an_image_join(bed: Bed) -> 
     bed.put(FIRST, bed.directory / f"{FIRST}.npz", "/srv/digits.npz")
     bed.shell(FIRST, f"{JOIN} {line} --first-boot --data /srv/digits.npz --set device.data.scale=0.0625")
     bed.shell(FIRST, f"test ! -e {DEVICE}")
-    units = "/etc/systemd/system/fleetfed-join.service /etc/systemd/system/*/fleetfed-join.service"
-    bed.clone(FIRST, CLOUD, f"/srv /etc/fleetfed {units}")
+    bed.clone(FIRST, CLOUD, "/srv /var/lib/fleetfed")
     bed.power("restart", *HOSTS)
     for host in (FIRST, CLOUD):
-        bed.wait(host, "test ! -e /etc/fleetfed/device.invitation")
+        bed.wait(host, "test ! -e /var/lib/fleetfed/config/device.invitation")
     assert_trains(bed, 3)
 
 

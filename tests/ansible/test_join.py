@@ -18,9 +18,9 @@ from tests.ansible.bed import LoneHost
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("ansible")]
 
-DEVICE = "/var/lib/fleetfed-device"
-SETTINGS = "/etc/fleetfed/device/device.toml"
-UNIT = "/etc/systemd/system/fleetfed-device.service"
+DEVICE = "/var/lib/fleetfed/device"
+SETTINGS = "/var/lib/fleetfed/config/device/device.toml"
+UNIT = "/run/systemd/system/fleetfed-device.service"
 ACCOUNT = "fleetfed-device"
 PIECES = [
     *"\r\n\0\t\x0b\x0c\x1b\x85\u2028\\\"'%$:;#=@+-, é",
@@ -74,22 +74,22 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoneHost]:
 
 def test_first_boot_erases_the_invitation_before_the_device_connects_and_still_finishes(host: LoneHost) -> None:
     line = json.loads(host.shell("fleetfed invite device --count 2 --json"))["invitation"]
-    host.shell(f"fleetfed join {line} --first-boot; ln /etc/fleetfed/device.invitation /etc/same-blocks")
-    host.shell("systemctl stop fleetfed-broker; systemctl start fleetfed-join")
-    host.wait("test ! -e /etc/fleetfed/device.invitation")
-    assert host.shell("tr -d '\\0' < /etc/same-blocks") == ""
-    host.shell("systemctl stop fleetfed-join; test -e /etc/fleetfed/first-boot.toml")
-    host.shell("systemctl start fleetfed-broker fleetfed-join")
-    host.wait("test ! -e /etc/fleetfed/first-boot.toml")
+    host.shell(f"fleetfed join {line} --first-boot; ln /var/lib/fleetfed/config/device.invitation /var/lib/same-blocks")
+    host.shell("systemctl mask --now fleetfed-broker; systemctl start fleetfed")
+    host.wait("test ! -e /var/lib/fleetfed/config/device.invitation")
+    assert host.shell("tr -d '\\0' < /var/lib/same-blocks") == ""
+    host.shell("systemctl stop fleetfed-join; test -e /var/lib/fleetfed/config/first-boot.toml")
+    host.shell("! systemctl is-active fleetfed-broker && systemctl unmask fleetfed-broker && systemctl start fleetfed")
+    host.wait("test ! -e /var/lib/fleetfed/config/first-boot.toml")
     host.shell("systemctl is-active fleetfed-device")
-    host.shell(f"! grep -rqF -e {line} /etc /var/lib/fleetfed-device")
+    host.shell(f"! grep -rqF -e {line} /etc /var/lib/fleetfed")
 
 
 def test_systemd_accepts_every_unit_and_rates_it_as_sandboxed(host: LoneHost) -> None:
     for name in ("enroller", "broker", "gateway", "coordinator", "device"):
         assert host.shell(f"systemd-analyze verify fleetfed-{name}.service 2>&1") == ""
         host.shell(f"systemd-analyze security --threshold=15 fleetfed-{name}")
-    assert host.shell("systemd-analyze verify fleetfed-join.service 2>&1") == ""
+    assert host.shell("systemd-analyze verify fleetfed.service fleetfed-join.service 2>&1") == ""
 
 
 def test_a_generated_hostile_path_is_rejected_or_means_only_itself_to_systemd(host: LoneHost) -> None:
@@ -113,7 +113,7 @@ def test_a_generated_hostile_path_is_rejected_or_means_only_itself_to_systemd(ho
 
 def test_the_service_cannot_change_its_settings_or_its_record(host: LoneHost) -> None:
     host.shell(f"cat {DEVICE}/device.toml", user=ACCOUNT)
-    assert host.shell("find /etc/fleetfed -writable 2>/dev/null || true", user=ACCOUNT) == ""
+    assert host.shell("find /var/lib/fleetfed/config -writable 2>/dev/null || true", user=ACCOUNT) == ""
 
 
 def test_settings_a_record_and_symlinks_that_the_service_plants_do_not_reach_its_unit(host: LoneHost) -> None:
@@ -128,7 +128,7 @@ def test_settings_a_record_and_symlinks_that_the_service_plants_do_not_reach_its
 
 
 def test_a_repair_does_not_follow_the_services_symlink_but_works_without_it(host: LoneHost) -> None:
-    tls, join = "/var/lib/fleetfed-gateway/identity/tls", "fleetfed join /root/hub.invitation --only gateway"
+    tls, join = "/var/lib/fleetfed/gateway/identity/tls", "fleetfed join /root/hub.invitation --only gateway"
     host.shell("mkdir /etc/target")
     host.shell(f"rm -r {tls}; ln -s /etc/target {tls}", user="fleetfed-gateway")
     assert "Permission denied" in host.shell(f"! {join} 2>&1")
@@ -204,11 +204,11 @@ def test_the_trial_has_the_services_account_sandbox_and_drop_ins(host: LoneHost)
     ],
     ids=["runtime", "training", "crash"],
 )
-def test_an_upgrade_to_a_release_that_cannot_train_is_rolled_back(
+def test_an_upgrade_to_a_release_that_cannot_train_leaves_the_old_one_running(
     host: LoneHost, name: str, fault: str, says: str
 ) -> None:
     said = host.shell(f"! {upgrade(make_release(host, name, fault))}")
-    assert "rolled back" in said
+    assert "not switched" in said
     assert says in said
     assert running_release(host) == "venv"
     host.shell(f"fleetfed join --check --only device; rm -r /opt/{name}")

@@ -5,6 +5,7 @@ Real roles and a real TFLite runtime, from wheels for that processor, under QEMU
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire import compression
+from tests.packages.builds import code_package, library_package
 
 pytestmark = [
     pytest.mark.emulated,
@@ -132,3 +134,20 @@ def test_arm_device_enrolls_with_request_and_response_files(tmp_path: Path, arch
     answer.write_bytes(enrollment.enroller.answer(request.read_bytes(), now=unix_ms()))
     foreign.run(*command, "--response", answer)
     assert Identity.load(tmp_path / "device" / "identity").certificate.site == "north"
+
+
+def test_arm_packages_train_with_only_their_own_libraries(tmp_path: Path, arch: str) -> None:
+    system = EmulatedSystem(arch).root
+    for package in (library_package("runtime", arch), code_package("1.0", tmp_path)):
+        subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
+    python = tmp_path / "opt/fleetfed/unpacked/bin/python3"
+    qemu, program = "qemu-aarch64", python
+    if arch == "armhf":
+        qemu, program = "qemu-arm", system / python.readlink().relative_to("/")
+    data = Path(__file__).parents[2] / "deploy/compose/digits/1.npz"
+    (tmp_path / "device.toml").write_text(f'[data]\npath = "{data}"\n')
+    emulated = [str(each) for each in (system.parent / "qemu/usr/bin" / qemu, "-L", system, "-0", python, program)]
+    imports = "import bz2, ctypes, lzma, sqlite3, ssl, fleetfed.cli.join.command, fleetfed.gateway.runtime"
+    subprocess.run([*emulated, "-c", imports], env={}, cwd=tmp_path, check=True)
+    check = ["-m", "fleetfed.device", "check", "--config=device.toml", f"--model={unpack('digits', tmp_path)}"]
+    assert "step" in subprocess.check_output([*emulated, *check], env={}, cwd=tmp_path, text=True)

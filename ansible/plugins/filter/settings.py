@@ -57,7 +57,7 @@ def task_settings(files: Mapping[str, str], service: str, table: str, key: str) 
     """Return the settings that point each named task at its copy of a file."""
     tasks = {}
     for name, path in files.items():
-        copy = f"/var/lib/fleetfed-inputs/{service}/{name}/{path.rpartition('/')[2]}"
+        copy = f"/var/lib/fleetfed/inputs/{service}/{name}/{path.rpartition('/')[2]}"
         tasks[name] = {table: {key: copy}}
     return {"tasks": tasks} if tasks else {}
 

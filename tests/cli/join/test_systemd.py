@@ -15,5 +15,5 @@ def test_release_that_cannot_read_its_state_is_rolled_back_during_an_outage(monk
     new = systemd.wait(systemd.local_service("gateway"), 0)
     old = Outcome({Check.PROCESS: "", Check.CONNECTION: "not connected"})
     with pytest.raises(CommandFailedError, match="rolled back"):
-        upgrade(lambda: {"gateway": new}, lambda _: {"gateway": old})
+        upgrade(dict, lambda: {"gateway": new}, lambda _: {"gateway": old})
     assert new.failure == problem

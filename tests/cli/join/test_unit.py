@@ -18,7 +18,7 @@ def test_a_path_with_systemds_syntax_is_rejected(character: str) -> None:
             render_unit(LocalService("coordinator", ABSENT), settings)
 
 
-@pytest.mark.parametrize("store", ["/", "/etc", "file:///usr/bin", "/srv", "/srv/../etc", "/var/lib/fleetfed-enroller"])
+@pytest.mark.parametrize("store", ["/", "/etc", "file:///usr/bin", "/srv", "/srv/../etc", "/var/lib/fleetfed/enroller"])
 def test_a_store_cannot_make_a_system_directory_writable(store: str) -> None:
     with pytest.raises(ConfigError, match="may write only"):
         render_unit(LocalService("coordinator", ABSENT), {"storage": {"blobs": store}})

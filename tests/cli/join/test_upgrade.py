@@ -30,8 +30,8 @@ class Host:
         results = self._results[release]
         return {"device": Outcome(results.pop(0) if len(results) > 1 else results[0])}
 
-    def upgrade(self) -> None:
-        upgrade(lambda: self.start("new"), lambda _: self.start("old"))
+    def upgrade(self, trial: Checks | None = None) -> None:
+        upgrade(lambda: {"device": Outcome(trial or {})}, lambda: self.start("new"), lambda _: self.start("old"))
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,20 @@ def test_a_release_that_is_worse_is_rolled_back(old: list[Checks], new: list[Che
     with pytest.raises(CommandFailedError, match=f"device {says}"):
         host.upgrade()
     assert host.started[-1] == "old"
+
+
+@pytest.mark.parametrize("trial", [NO_TRAINING, EXITS, {"runtime": "GLIBC"}, {"trial": "killed"}])
+def test_a_release_that_fails_its_trial_is_never_started(trial: Checks) -> None:
+    host = Host([GOOD], [GOOD])
+    with pytest.raises(CommandFailedError, match="not switched"):
+        host.upgrade(trial)
+    assert host.started == ["old"]
+
+
+def test_a_trial_that_the_old_release_fails_too_stops_no_upgrade() -> None:
+    host = Host([NO_TRAINING], [NO_TRAINING])
+    host.upgrade(NO_TRAINING)
+    assert host.started == ["old", "new"]
 
 
 def test_a_release_whose_join_raises_is_rolled_back() -> None:

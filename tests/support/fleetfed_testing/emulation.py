@@ -22,7 +22,8 @@ class EmulatedSystem:
     """
 
     def __init__(self, arch: str) -> None:
-        self._python = DIRECTORY / arch / "usr" / "bin" / "emulated-python"
+        self.root = DIRECTORY / arch
+        self._python = self.root / "usr" / "bin" / "emulated-python"
         if not self._python.exists():
             pytest.skip(f"no emulated {arch}: run `make arm`, which needs Debian's mmdebstrap")
         assert self.run("-c", "import os; print(os.uname().machine)").strip() == _MACHINES[arch]

@@ -1,7 +1,7 @@
 ---
 fleetfed_fleet: acme
-# The source tree on the control node. To use a prebuilt wheel, set common_wheel instead.
-common_source: "{{ lookup('ansible.builtin.env', 'PWD') }}"
+# The output of `make packages` on the control node.
+common_packages: "{{ lookup('ansible.builtin.env', 'PWD') }}/dist"
 # A built-in model, or a file on the control node.
 coordinator_model: digits
 device_settings:

@@ -1,10 +1,7 @@
 ---
-common_source: ""
-common_wheel: ""
-common_release: ""
+common_packages: dist
 common_coordinator_extras: ["postgres", "privacy", "s3"]
 common_data_extras: ["audio", "images", "parquet"]
-common_pip_arguments: []
 common_environment: {}
 common_minimum_free_mb: 1024
 common_require_ntp: true

@@ -1,34 +1,25 @@
 ---
 argument_specs:
   main:
-    short_description: Checks a host, and installs FleetFed in /opt/fleetfed
+    short_description: Checks a host, and installs FleetFed's packages
     options:
-      common_source:
+      common_packages:
         type: str
-        description: The source tree on the control node, from which the wheel is built.
-      common_wheel:
-        type: str
-        description: A prebuilt wheel on the control node, instead of O(common_source).
-      common_release:
-        type: str
-        description: For C(upgrade), a directory in C(/opt/fleetfed) to return to. No wheel is needed.
+        default: dist
+        description: The output of C(make packages) on the control node, with a directory for each architecture.
       common_coordinator_extras:
         type: list
         elements: str
         default: ["postgres", "privacy", "s3"]
-        description: Optional extras of the package for coordinators.
+        description: Optional packages for coordinators.
       common_data_extras:
         type: list
         elements: str
         default: ["audio", "images", "parquet"]
-        description: Optional extras for devices and coordinators.
-      common_pip_arguments:
-        type: list
-        elements: str
-        description: Additional pip arguments, such as C(--index-url).
+        description: Optional packages for devices and coordinators.
       common_environment:
         type: dict
-        description: Environment variables for apt and pip, such as C(https_proxy).
+        description: Environment variables for apt, such as C(https_proxy).
       common_minimum_free_mb:
         type: int
         default: 1024

@@ -1,23 +1,14 @@
 ---
 # Writes what `fleetfed join` and the services read. join.yml describes the variables.
-- name: Create the accounts that own the files
-  ansible.builtin.user:
-    name: fleetfed-{{ item }}
-    home: /var/lib/fleetfed-{{ item }}
-    create_home: false
-    shell: /usr/sbin/nologin
-    system: true
-  loop: "{{ [] if common_record else common_settings | list }}"
-
 - name: Create the directories
   ansible.builtin.command:
-    cmd: install -d /etc/fleetfed /etc/systemd/system/fleetfed-{{ common_service }}.service.d
-    creates: /etc/fleetfed/{{ common_service }}.toml
+    cmd: install -d /var/lib/fleetfed/config /etc/systemd/system/fleetfed-{{ common_service }}.service.d
+    creates: /etc/systemd/system/fleetfed-{{ common_service }}.service.d
 
 - name: Write the settings
   ansible.builtin.copy:
-    content: "{{ common_settings | fleetfed.fleet.to_toml('/etc/fleetfed/') }}"
-    dest: /etc/fleetfed/{{ common_service }}.toml
+    content: "{{ common_settings | fleetfed.fleet.to_toml('/var/lib/fleetfed/config/') }}"
+    dest: /var/lib/fleetfed/config/{{ common_service }}.toml
     mode: "0600"
 
 - name: Write the passwords
@@ -34,7 +25,7 @@
 # Root must not write below a directory that a service owns, because the service could put a symlink there.
 - name: Create the directories for data and models
   ansible.builtin.file:
-    path: /var/lib/fleetfed-inputs/{{ common_service }}/{{ item[0] }}
+    path: /var/lib/fleetfed/inputs/{{ common_service }}/{{ item[0] }}
     state: directory
     owner: root
     group: root
@@ -44,7 +35,7 @@
 - name: Copy data and models
   ansible.builtin.copy:
     src: "{{ item[1] }}"
-    dest: /var/lib/fleetfed-inputs/{{ common_service }}/{{ item[0] }}/
+    dest: /var/lib/fleetfed/inputs/{{ common_service }}/{{ item[0] }}/
     owner: fleetfed-{{ common_service }}
     group: fleetfed-{{ common_service }}
     mode: "0600"

@@ -1,29 +1,46 @@
 ---
-# Installs the wheel in /opt/fleetfed/NAME, or completes the release common_installed. Sets common_name.
-- name: Build or inspect the wheel on the control node
-  fleetfed.fleet.wheel:
-    source: "{{ common_source }}"
-    wheel: "{{ common_wheel }}"
-  register: common_built
-  when: common_installed == ''
+# Installs the packages that the host lacks. With common_upgrade, it upgrades a host that has FleetFed instead.
+- name: Read the architecture and the installed packages
+  ansible.builtin.shell:
+    cmd: dpkg --print-architecture; dpkg-query --show --showformat '${db:Status-Status} ${Package}\n' 'fleetfed*' || true
+  register: common_dpkg
+  changed_when: false
+  check_mode: false
 
-- name: Name the release
-  ansible.builtin.set_fact:
-    common_name: "{{ common_installed or common_built.release }}"
+- name: Install
+  when: common_selected | length > 0 and (not common_upgrade | default(false) or common_present | length > 0)
+  environment: >-
+    {{ common_environment | combine({'DEBIAN_FRONTEND': 'noninteractive', 'LC_ALL': 'C.UTF-8',
+       'FLEETFED_UPGRADE_TIMEOUT': common_start_seconds | string, 'FLEETFED_UPGRADE_SOAK': common_soak_seconds | string}) }}
+  block:
+    # The files stay on the host, so that an upgrade copies only those that have changed.
+    - name: Create the directory for the packages
+      ansible.builtin.file:
+        path: /var/cache/fleetfed
+        state: directory
+        mode: "0755"
 
-- name: Copy the wheel and the locked versions
-  ansible.builtin.copy:
-    src: "{{ item }}"
-    dest: /opt/fleetfed/{{ common_name }}/
-    mode: "0644"
-    directory_mode: "0755"
-  loop: "{{ [] if common_installed else [common_built.path, 'constraints.txt'] }}"
+    - name: Copy the packages
+      vars:
+        common_pattern: "{{ common_packages | expanduser | realpath }}/{{ common_architecture }}/{{ item }}_*.deb"
+        common_found: "{{ query('ansible.builtin.fileglob', common_pattern) }}"
+      ansible.builtin.copy:
+        src: "{{ common_found[0] if common_found | length == 1 else undef('Expected one ' ~ common_pattern ~ '. Run `make packages`.') }}"
+        dest: /var/cache/fleetfed/{{ item }}.deb
+        mode: "0644"
+      loop: "{{ common_selected }}"
 
-- name: Install it in a virtual environment
-  ansible.builtin.script:
-    cmd: install.sh {{ ([common_name, common_extras | join(',')] + common_pip_arguments) | map('quote') | join(' ') }}
-    creates: /opt/fleetfed/{{ common_name }}/.installed-{{ common_extras | join(',') }}
-  environment: "{{ common_environment }}"
-  register: common_pip
-  until: common_pip is succeeded
-  retries: 2
+    # The module `apt` would need python3-apt, which a host without a network cannot get.
+    - name: Let the package manager try them # noqa: command-instead-of-module
+      vars:
+        common_apt: >-
+          apt-get install --yes --allow-downgrades --no-install-recommends --no-remove -o DPkg::Lock::Timeout=300 -o Dpkg::Use-Pty=0
+          {{ common_selected | map('regex_replace', '^(.+)$', '/var/cache/fleetfed/\1.deb') | map('quote') | join(' ') }}
+      ansible.builtin.shell:
+        cmd: |
+          # After a power cut, apt does nothing until dpkg has finished its journal.
+          [ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --configure --pending
+          {{ common_apt }} --download-only >/dev/null 2>&1 || apt-get update
+          {{ common_apt }}
+      register: common_installed
+      changed_when: "'Setting up' in common_installed.stdout"

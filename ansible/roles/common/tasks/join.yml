@@ -13,7 +13,7 @@
 #   common_peers      the hosts that share the identity
 - name: Read how the host joined
   ansible.builtin.slurp:
-    path: /etc/fleetfed/{{ common_service }}/joined.json
+    path: /var/lib/fleetfed/config/{{ common_service }}/joined.json
   register: common_recorded
   failed_when: false
 
@@ -53,8 +53,8 @@
     common_invitation: "{{ lookup('ansible.builtin.file', common_path) if common_path is file else common_invited.json.invitation | default('') }}"
   ansible.builtin.command:
     argv: >-
-      {{ ['/opt/fleetfed/current/bin/fleetfed', 'join'] + (['-'] if common_invitation else []) + (['--one-host'] if common_one_host | bool else [])
-         + ['--json', '--settings', '/etc/fleetfed/' ~ common_service ~ '.toml', '--timeout', common_start_seconds | string]
+      {{ ['/usr/bin/fleetfed', 'join'] + (['-'] if common_invitation else []) + (['--one-host'] if common_one_host | bool else [])
+         + ['--json', '--settings', '/var/lib/fleetfed/config/' ~ common_service ~ '.toml', '--timeout', common_start_seconds | string]
          + ['--only'] | product(common_settings) | flatten + common_options | default([]) }}
     stdin: "{{ common_invitation }}"
   environment: "{{ common_environment }}"
@@ -94,7 +94,7 @@
 - name: Remove passwords that are no longer used
   ansible.builtin.command:
     argv: >-
-      {{ ['find', '/etc/fleetfed', '-regextype', 'egrep', '-regex', '.*/(' ~ common_settings | join('|') ~ ')[.](env|.*password)']
+      {{ ['find', '/var/lib/fleetfed/config', '-regextype', 'egrep', '-regex', '.*/(' ~ common_settings | join('|') ~ ')[.](env|.*password)']
          + [['!', '-path']] | product(common_secrets) | flatten + ['-print', '-delete'] }}
   register: common_removed
   changed_when: common_removed.stdout != ''

@@ -17,8 +17,6 @@
     common_checks:
       - ok: "{{ ansible_facts.os_family | default(ansible_facts.distribution) == 'Debian' and ansible_facts.service_mgr == 'systemd' }}"
         problem: It runs {{ ansible_facts.distribution }}, but needs Debian, Raspberry Pi OS or Ubuntu with systemd.
-      - ok: "{{ ansible_facts.python_version is version('3.11', '>=') }}"
-        problem: It has Python {{ ansible_facts.python_version }}, but needs 3.11 (Debian 12, Ubuntu 24.04) or later.
       - ok: "{{ common_seen.stdout_lines[0] | int >= common_minimum_free_mb | int }}"
         problem: It has {{ common_seen.stdout_lines[0] }} MB left in /opt, but needs {{ common_minimum_free_mb }}.
       - ok: "{{ common_seen.stdout_lines[2] | int - 30 <= common_clock | int <= now(fmt='%s') | int + 30 }}"

@@ -14,5 +14,5 @@
       coordinator: >-
         {{ coordinator_base | combine(coordinator_task_models | fleetfed.fleet.task_settings('coordinator', 'model', 'file'),
            coordinator_settings, recursive=true) }}
-    common_unit: "{{ coordinator_unit + (['EnvironmentFile=/etc/fleetfed/coordinator.env'] if coordinator_environment else []) }}"
+    common_unit: "{{ coordinator_unit + (['EnvironmentFile=/var/lib/fleetfed/config/coordinator.env'] if coordinator_environment else []) }}"
     common_variables: "{{ coordinator_environment }}"

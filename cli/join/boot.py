@@ -1,0 +1,44 @@
+"""Start the services that have joined, from this release.
+
+Their units last for one boot. ``fleetfed.service`` writes them again, from the release that last passed its trial. So a
+power cut ends an upgrade's trial, and the root file system may be read-only.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from fleetfed.cli.join import first_boot, systemd
+from fleetfed.cli.join.services import SERVERS_AND_DEVICE, LocalService
+from fleetfed.shared import config
+from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.system import console
+
+
+def start_services(*, is_boot: bool) -> int:
+    """Start each service without waiting for it or for the network; return the exit code.
+
+    With ``is_boot``, a copy of a prepared disk image also joins.
+    """
+    systemd.require_root()
+    failed = False
+    for name in SERVERS_AND_DEVICE:
+        try:
+            _start(systemd.local_service(name))
+        except (FleetFedError, OSError) as error:
+            # One service's damaged files must not keep the others down.
+            console.print_lines(f"cannot start the {name}: {error}", file=sys.stderr)
+            failed = True
+    if is_boot:
+        first_boot.start_if_prepared()
+    return int(failed)
+
+
+def _start(service: LocalService) -> None:
+    if service.record() is None or systemd.is_masked(service):
+        return
+    settings = config.read(service.settings_file)
+    service.validate(settings)
+    systemd.prepare([service])
+    is_relinked = systemd.hand_over(service)
+    systemd.start(service, settings, restart=is_relinked)

@@ -1,0 +1,19 @@
+"""The trial of a server, ``python -m fleetfed.cli.join.load SERVICE``: import its program, and open no state."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Final
+
+_PROGRAMS: Final = {
+    "enroller": ("cli.enroller", "cloud_coordinator.authority.enrollment.service"),
+    "broker": ("broker.service",),
+    "coordinator": ("cli.coordinator", "cloud_coordinator.coordinator.service"),
+    "gateway": ("gateway.cli", "gateway.runtime"),
+}
+
+if __name__ == "__main__":
+    for module in _PROGRAMS[sys.argv[1]]:
+        importlib.import_module(f"fleetfed.{module}")
+    print("loaded")

@@ -1,0 +1,1 @@
+"""Build FleetFed's Debian packages: `make packages`. ``docs/how-to/packages.md`` describes them."""
