@@ -120,8 +120,19 @@ def _with_head(network: Network, options: ImportOptions) -> Network:
     if options.classes:
         return head.with_new_head(network, options.classes, multi_label=options.task == Task.MULTI_LABEL)
     if options.add_classes:
+        if _is_autoencoder(network, options):
+            raise ConfigError(
+                "its output has the shape of its input, so it looks like an autoencoder, which has no classes. "
+                "Use --classes for a new head, or --task if the output does hold one score per class"
+            )
         return head.with_added_classes(network, options.add_classes)
     return network
+
+
+def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
+    if options.card is not None and options.card.classes:
+        return False
+    return any(end.output.autoencodes for end in describe_outputs(network, options.task, None))
 
 
 def _outputs(network: Network, options: ImportOptions) -> list[End]:

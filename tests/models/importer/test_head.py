@@ -48,3 +48,14 @@ def test_head_that_is_a_product_and_an_addition_is_replaced() -> None:
     product = append(graph, Operator.BATCH_MATMUL, hidden, numbers(9, 2), shape=(1, 2), options="BatchMatMul")
     append(graph, Operator.ADD, product, numbers(2), shape=(1, 2), options="Add")
     assert [slot.shape for slot in imported(graph, classes=5).card.tensors] == [(9, 6), (9,), (5, 9), (5,)]
+
+
+@pytest.mark.parametrize("ending", [None, Operator.LOGISTIC])
+def test_class_cannot_be_added_to_an_autoencoder(ending: int | None) -> None:
+    with pytest.raises(ConfigError, match="looks like an autoencoder"):
+        imported(perceptron(6, 3, 6, ending=ending), add_classes=1)
+
+
+def test_classifier_with_as_many_classes_as_inputs_gets_another_class() -> None:
+    assert imported(perceptron(6, 6, ending=Operator.SOFTMAX), add_classes=1).card.classes == 7
+    assert imported(perceptron(6, 6), add_classes=1, task="classification").card.classes == 7
