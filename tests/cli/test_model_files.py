@@ -11,6 +11,7 @@ from fleetfed_testing.local_fleet import running
 import fleetfed
 from fleetfed.cli import exits
 from fleetfed.cli.app import run
+from fleetfed.cli.server_options import read_inputs
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -81,6 +82,13 @@ def test_options_for_the_other_kind_of_model_are_rejected(capsys) -> None:
 def test_python_api_imports_a_file_and_warns_with_the_choices() -> None:
     with pytest.warns(UserWarning, match=r"(?s)deployed.tflite was imported.*Batch normalization is restored"):
         fleetfed.build("deployed.tflite", examples=digits(0, 64)[0])
+
+
+def test_validation_set_shows_that_a_first_model_without_a_softmax_is_a_classifier() -> None:
+    Path("logits.tflite").write_bytes(encode(perceptron(6, 4).model))
+    np.savez("validation.npz", x=np.zeros((8, 6), np.float32), y=np.arange(8) % 4)
+    files = read_inputs("logits.tflite", Path("validation.npz"))
+    assert ModelCard.decode(files["model.card"]).classes == 4
 
 
 @pytest.mark.slow
