@@ -27,6 +27,7 @@ class _Facts(TypedDict, total=False):
     version: int
     name: str
     note: str
+    warning: str
     input: str
     card: Path
     bytes: int
@@ -173,14 +174,16 @@ def _write_into(path: Path, trained: bytes, encoded: bytes, out: Path, data: Pat
 
     card, original = ModelCard.decode(encoded), tflite_source.read(path)
     written = write_back(original, trained, card)
-    facts: _Facts = {"bytes": len(written)}
+    facts: _Facts = {"bytes": len(written.data)}
+    if written.warning:
+        facts["warning"] = written.warning
     if data is not None:
         comparison = Comparison(data, card)
         with Model(trained, card) as model:
             rows = (
                 ("original", original, predict(original, trained, card, comparison.x)),
                 ("trained", trained, model.infer(comparison.x)),
-                ("written back", written, predict(written, trained, card, comparison.x)),
+                ("written back", written.data, predict(written.data, trained, card, comparison.x)),
             )
         facts["compared"] = []
         for name, file, outputs in rows:
@@ -188,7 +191,7 @@ def _write_into(path: Path, trained: bytes, encoded: bytes, out: Path, data: Pat
             facts["compared"].append(
                 {"weights": name, "bytes": len(file), "metric": score.metric, "value": score.value}
             )
-    write_atomic(out, written)
+    write_atomic(out, written.data)
     return facts
 
 

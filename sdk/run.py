@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -339,6 +340,7 @@ class Run:
         """Return the ordinary .tflite that the run started from, with the trained weights.
 
         Its operators and the scales of its inputs and outputs stay, so applications and firmware need no change.
+        A warning names any weights that had to be clipped.
 
         Args:
             original: The path of that file. It is not changed.
@@ -348,7 +350,10 @@ class Run:
         """
         from fleetfed.models.importer.write_back import write_back
 
-        return write_back(tflite_source.read(Path(original)), self.model, self.card)
+        written = write_back(tflite_source.read(Path(original)), self.model, self.card)
+        if written.warning:
+            warnings.warn(written.warning, stacklevel=2)
+        return written.data
 
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +29,20 @@ from fleetfed.shared.model.table import read_weights, split_weights
 Floats = NDArray[np.float32]
 
 
-def write_back(original: bytes, trained: bytes, card: ModelCard) -> bytes:
+@dataclass(frozen=True, slots=True)
+class WrittenBack:
+    """An original file with trained weights.
+
+    Attributes:
+        data: the file.
+        warning: names the weights that were clipped; empty if there are none.
+    """
+
+    data: bytes
+    warning: str
+
+
+def write_back(original: bytes, trained: bytes, card: ModelCard) -> WrittenBack:
     """Return the original file with the weights of a model that was imported from it.
 
     Args:
@@ -58,14 +72,19 @@ def write_back(original: bytes, trained: bytes, card: ModelCard) -> bytes:
     network = _imported_part(content, origin)
     layers = find_layers(network)
     _check_places(card, layers)
+    clipped = []
     for layer in layers:
-        _store_layer(network, layer, _trained_values(network, layer, weights))
+        clipped += _store_layer(network, layer, _trained_values(network, layer, weights))
     if _constants_of_other_subgraphs(content) != _constants_of_other_subgraphs(original):
         raise ConfigError(
             f"model {card.name} has trained weights that another subgraph of the original uses too. "
             "Export without --into"
         )
-    return bytes(content)
+    warning = (
+        f"weights were clipped to the original file's range: {', '.join(clipped)}. "
+        "Compare the scores with `model export --into ORIGINAL --data FILE`, or export without --into"
+    )
+    return WrittenBack(bytes(content), warning if clipped else "")
 
 
 def predict(file: bytes, trained: bytes, card: ModelCard, x: Array) -> Array:
@@ -123,11 +142,26 @@ def _trained_values(network: Network, layer: Layer, weights: Mapping[str, Floats
     return values
 
 
-def _store_layer(network: Network, layer: Layer, values: Mapping[str, Floats]) -> None:
+def _store_layer(network: Network, layer: Layer, values: Mapping[str, Floats]) -> list[str]:
+    """Store a layer's weights, and describe those that were clipped. Only a kernel's scale can grow."""
     if KERNEL in values:
         _widen_scales(network, layer, values)
+    clipped = []
     for role, each in values.items():
-        _store(network.tensors[layer.weights[role]], each, layer.filter_axes(each) if role == KERNEL else ())
+        tensor = network.tensors[layer.weights[role]]
+        if count := _count_outside(tensor, each):
+            clipped.append(f"{count:,} of {each.size:,} in {layer.name}/{role}")
+        _store(tensor, each, layer.filter_axes(each) if role == KERNEL else ())
+    return clipped
+
+
+def _count_outside(tensor: Stored, values: Floats) -> int:
+    """Count the values that a tensor cannot hold. Rounding can also cost one step, so that much is tolerated."""
+    if tensor.grid is None:
+        return int(np.count_nonzero(np.abs(values) > np.finfo(tensor.dtype).max))
+    stored = np.rint(values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)) + tensor.grid.zero
+    low, high = _integer_limits(tensor)
+    return int(np.count_nonzero((stored < low - 1) | (stored > high + 1)))
 
 
 def _widen_scales(network: Network, layer: Layer, values: Mapping[str, Floats]) -> None:

@@ -180,7 +180,7 @@ def structure(file):
 def test_written_back_file_keeps_its_structure_and_matches_the_trained_model(name, form):
     original = converted(name, form)
     x, built, file, scores = imported(name, form)
-    written = write_back(original, file, built.card)
+    written = write_back(original, file, built.card).data
     assert len(written) == len(original)
     assert structure(written) == structure(original)
     error = distance(in_litert(written, x), scores)
@@ -195,7 +195,7 @@ def test_written_back_file_keeps_its_structure_and_matches_the_trained_model(nam
 def test_untrained_model_is_written_back_unchanged(form):
     original = converted("signal", form)
     built = build(original, ImportOptions(name="signal"))
-    assert write_back(original, built.data, built.card) == original
+    assert write_back(original, built.data, built.card).data == original
 
 
 def test_legacy_uint8_file_trains_and_is_written_back():
@@ -213,7 +213,7 @@ def test_legacy_uint8_file_trains_and_is_written_back():
     assert {each.dtype.name for each in read_network(original).tensors} == {"uint8", "int32"}
     built = build(original, ImportOptions(name="legacy", examples=x))
     file, scores = trained(built, x)
-    error = distance(in_litert(write_back(original, file, built.card), x), scores)
+    error = distance(in_litert(write_back(original, file, built.card).data, x), scores)
     assert error < min(TOLERANCES["uint8"], distance(in_litert(original, x), scores) / 2)
 
 

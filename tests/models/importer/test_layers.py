@@ -19,5 +19,5 @@ def test_vector_that_is_added_to_a_matrix_product_learns_as_its_bias_and_is_writ
     assert {slot.name for slot in built.card.tensors} == {"batch_matmul_0/right", "batch_matmul_0/bias"}
     trained = bytearray(built.data)
     write_weights(trained, built.card.table, read_weights(trained, built.card.table) + np.float32(0.5))
-    found = run_as_application(write_back(original, bytes(trained), built.card), x)
+    found = run_as_application(write_back(original, bytes(trained), built.card).data, x)
     np.testing.assert_allclose(found.reshape(4, 3), Model(bytes(trained), built.card).infer(x), atol=1e-5)

@@ -2,8 +2,9 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from fleetfed_testing.command_line import call
 from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application
-from fleetfed_testing.small_graphs import numbers
+from fleetfed_testing.small_graphs import Writer, numbers
 
 import fleetfed
 from fleetfed.models import zoo
@@ -39,7 +40,7 @@ def test_gains_are_those_with_which_earlier_versions_have_imported_the_file() ->
 
 def test_untrained_import_gives_back_the_original_bytes() -> None:
     built = imported(ORIGINAL)
-    assert write_back(ORIGINAL, built.data, built.card) == ORIGINAL
+    assert write_back(ORIGINAL, built.data, built.card).data == ORIGINAL
 
 
 def test_int8_file_keeps_its_interface_and_gets_the_trained_accuracy() -> None:
@@ -64,7 +65,9 @@ def test_weights_that_outgrow_their_scale_widen_it_instead_of_saturating() -> No
         return weights
 
     trained = changed(built, grow)
-    found = run_as_application(write_back(ORIGINAL, trained, built.card), x)
+    written = write_back(ORIGINAL, trained, built.card)
+    assert not written.warning
+    found = run_as_application(written.data, x)
     assert np.abs(found - Model(trained, built.card).infer(x)).mean() < 0.004
 
 
@@ -81,7 +84,7 @@ def test_change_of_less_than_half_a_step_in_every_weight_survives_in_each_filter
         weights[part] -= np.broadcast_to(0.3 * step * np.sign(raw), raw.shape).ravel()
         return weights
 
-    after = read_network(write_back(ORIGINAL, changed(built, lower), built.card)).tensors[layer.weights["kernel"]]
+    after = read_network(write_back(ORIGINAL, changed(built, lower), built.card).data).tensors[layer.weights["kernel"]]
     moved = (np.asarray(after.raw, int) - raw).sum(1)
     assert moved == pytest.approx(-0.3 * np.sign(raw).sum(1), abs=0.51)
     assert moved.any()
@@ -92,7 +95,7 @@ def test_float_file_gets_exactly_the_trained_weights() -> None:
     built = imported(original)
     trained = changed(built, lambda weights: weights + numbers(len(weights)) / 10)
     expected = Model(trained, built.card).infer(x)
-    assert run_as_application(write_back(original, trained, built.card), x) == pytest.approx(expected, abs=1e-5)
+    assert run_as_application(write_back(original, trained, built.card).data, x) == pytest.approx(expected, abs=1e-5)
 
 
 def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() -> None:
@@ -132,3 +135,22 @@ def test_weight_without_a_place_and_negative_variance_are_rejected() -> None:
         write_back(ORIGINAL, built.data, renamed)
     with pytest.raises(ConfigError, match="negative variance"):
         write_back(ORIGINAL, changed(built, lambda weights: -weights - 1), built.card)
+
+
+def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsys) -> None:
+    writer, original = Writer(1, 2), tmp_path / "original.tflite"
+    right = writer.quantize(writer.graph.add_constant(np.zeros((2, 3), np.float32)), 0.01, 0)
+    stored = np.array([127, -100, 50, 20, -30, 40], np.int8)
+    writer.graph.model.buffers[writer.graph.body.tensors[right].buffer].data = stored.view(np.uint8)
+    product = writer("BATCH_MATMUL", writer.quantize(0, 0.01, 0), right, shape=(1, 3), options="BatchMatMul")
+    writer.quantize(product, 0.02, 0)
+    original.write_bytes(encode(writer.graph.model))
+    built = imported(original.read_bytes())
+    assert not write_back(original.read_bytes(), built.data, built.card).warning
+
+    run = Run(model=changed(built, lambda weights: 2 * weights), card=built.card)
+    with pytest.warns(UserWarning, match="clipped.* 2 of 6 in batch_matmul_0/right"):
+        run.to_tflite(original)
+    trained = run.save(tmp_path / "trained.tflite")
+    _, said = call(capsys, "model", "export", trained, "--into", original, "--out", tmp_path / "new.tflite")
+    assert "2 of 6 in batch_matmul_0/right" in said["warning"]
