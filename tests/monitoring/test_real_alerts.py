@@ -150,14 +150,13 @@ async def test_invalid_messages_and_repeated_reconnects_fire_alerts(tmp_path: Pa
                 await prometheus.until(firing={"FleetfedReconnects": [{"side": "site", **instance(fleet, "g-north")}]})
 
 
-async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_path: Path) -> None:
+async def test_aborted_rounds_and_divergence_fire_alerts(tmp_path: Path) -> None:
     rounds = {"start_when": 4}
     policy = {"same_work": False, "largest_step": 0.0}
     async with prepared(
         tmp_path / "fleet", metrics=True, devices=4, plain=True, policy=policy, trainer="misbehaving", rounds=rounds
     ) as fleet:
         digits(fleet)
-        fleet.settings.tables["release"] = {"seconds": 5.0}
         await fleet.start()
         async with monitored(fleet) as prometheus:
             set_behavior(fleet, "stands out", "d-04")
@@ -185,14 +184,25 @@ async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_pa
             await prometheus.until(quiet=("FleetfedRoundsAbort", "FleetfedModelDiverged"))
             await fleet.until(lambda status: status.state == "finished")
 
-            # These trainers learn nothing, and a rollback needs an earlier release that is usable.
-            trained = await asyncio.to_thread(run, 3, epochs=5, optimizer="adam", learning_rate=0.003)
+
+async def test_release_that_devices_hold_back_fires_the_rollback_alert(tmp_path: Path) -> None:
+    # A rollback needs an earlier release that is usable.
+    trained = await asyncio.to_thread(run, 3, epochs=5, optimizer="adam", learning_rate=0.003)
+    shape: dict[str, Any] = {"devices": 4, "plain": True, "policy": {"same_work": False}, "trainer": "misbehaving"}
+    async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
+        digits(fleet)
+        fleet.settings.tables["release"] = {"seconds": 5.0}
+        await fleet.start()
+        async with monitored(fleet) as prometheus:
             published = await fleet.publish(trained.save(tmp_path / "trained.tflite"))
             await fleet.ask(Command.RELEASE_PROMOTE, version=published["version"])
+            # A device skips a release that is replaced at once, and then has nothing to compare the next one with.
+            await fleet.used_by_all(published["version"])
             # The first model knows nothing, and the devices see that.
             await fleet.publish(fleet.model)
             await fleet.ask(Command.RELEASE_PROMOTE, version=(await fleet.ask(Command.ROUND_STATUS))["version"])
             await prometheus.until(firing={"FleetfedReleaseRolledBack": [{}]})
+            await fleet.used_by_all(published["version"])
 
 
 async def test_data_drift_fires_the_drift_alert(tmp_path: Path) -> None:

@@ -349,6 +349,13 @@ class LocalFleet:
                     return str(digest)
                 await asyncio.sleep(0.01)
 
+    async def used_by_all(self, version: int) -> None:
+        """Wait until every device has released a version to its applications."""
+        async with asyncio.timeout(PATIENCE):
+            for name in self.devices:
+                while self.directory.status(name).get("release", {}).get("version") != version:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+
     async def weights(self, version: int = 0) -> np.ndarray[Any, np.dtype[np.float32]]:
         """The weights of a version as every device holds it; of the first model for 0."""
         file = self.model.read_bytes()
