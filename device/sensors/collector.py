@@ -85,7 +85,8 @@ class Collector:
     def _add_machine(self, name: str, state: bytes = b"") -> None:
         buffers = {channel: Buffer(demand) for channel, demand in self._decoder.demands.items()}
         labels = self._store.count_labels(name)
-        self.machines[name] = Machine(monitor=Monitor(name, state), buffers=buffers, labels=labels)
+        monitor = Monitor(name, state, self._store.open_alarm(name))
+        self.machines[name] = Machine(monitor=monitor, buffers=buffers, labels=labels)
         self._has_unsaved_news, self._pause = True, _FIRST_PAUSE
 
     def use(self, windows: Sequence[Window], now: float) -> None:

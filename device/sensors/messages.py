@@ -25,7 +25,7 @@ class SensorResult:
     Attributes:
         time: The time of the window's last row, in ISO 8601.
         state: `ok`, `learning` until there is a trained release and enough data, `missing` or `stuck` for a faulty
-            sensor, or `failed` if the model's output is unusable.
+            sensor, or `failed` if no release loads or the model's output is unusable.
         version: The released model version, or 0 for none.
         channels: The channels that are missing or stuck.
         score: A detector's error, as a multiple of the machine's threshold.
@@ -72,7 +72,7 @@ class SensorStatus:
 
     Attributes:
         online: Whether the device publishes results. Otherwise, its retained results are stale.
-        problem: Why its settings do not fit the model.
+        problem: Why its settings do not fit the model, or that the latest release does not load.
         skipped: The amount of skipped input since it started, by channel and cause.
     """
 

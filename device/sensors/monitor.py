@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -60,19 +59,37 @@ class _State:
     stuck: tuple[str, ...] = ()
 
 
+def _restore(machine: str, state: bytes, alarm_since: float | None) -> _State:
+    try:
+        return codec.decode(_State, state, limit=_LARGEST_STATE)
+    except RemoteProtocolError as error:
+        _log.error(
+            "the stored state of machine %r cannot be read: %s. Stuck sensors are detected anew, and an open alarm "
+            "lasts until a window scores as normal",
+            machine,
+            error,
+        )
+    if alarm_since is None:
+        return _State()
+    # No real margin is 0, so the calibrated threshold applies.
+    alarm = OpenAlarm(
+        since=alarm_since, time=alarm_since, window=b"", score=1.0, version=0, calibrated=0.0, margin=0.0, threshold=0.0
+    )
+    return _State(alarm=alarm)
+
+
 class Monitor:
     """The results of one machine.
 
     Args:
         machine: its name.
         state: the result of `encode` before a restart, or nothing.
+        alarm_since: the start of the stored stretch of an open alarm, or None. It replaces an unreadable state.
     """
 
-    def __init__(self, machine: str, state: bytes = b"") -> None:
+    def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None) -> None:
         self._machine = machine
-        self._state = _State()
-        with suppress(RemoteProtocolError):
-            self._state = codec.decode(_State, state, limit=_LARGEST_STATE)
+        self._state = _restore(machine, state, alarm_since) if state else _State()
         self._unsaved: dict[float, Stretch] = {}
         self._stretch: Stretch | None = None
         self._failure = ""

@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Final
 
@@ -29,7 +30,7 @@ from fleetfed.device.sensors.collector import Collector
 from fleetfed.device.sensors.link import SensorLink
 from fleetfed.device.sensors.messages import ResultState, SensorResult, SensorStatus, iso_time
 from fleetfed.device.sensors.supervisor import Setup
-from fleetfed.device.serving.current_model import CurrentModel
+from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.shared.data.readings.store import ReadingStore
 from fleetfed.shared.data.readings.windows import Grid
@@ -80,6 +81,7 @@ class SensorService:
         self._current: CurrentModel | None = None
         self._model: LoadedModel | None = None
         self._released: Window | None = None
+        self._release_problem = ""
         self._windows: list[Window] = []
         self._last_time = 0.0
         self._published: set[str] = set()
@@ -107,7 +109,10 @@ class SensorService:
         if row * period != self._last_time:
             self._last_time = row * period
             for name in self._collector.machines:
-                self._link.publish(self._topics.result(name), messages.encode(self._result(name, row, now)))
+                result = self._result(name, row, now)
+                if self._release_problem and self._model is None and result.state is ResultState.LEARNING:
+                    result = replace(result, state=ResultState.FAILED)
+                self._link.publish(self._topics.result(name), messages.encode(result))
         for name in self._published - self._collector.machines.keys():
             self._link.publish(self._topics.result(name), b"")
         self._published = set(self._collector.machines)
@@ -118,12 +123,23 @@ class SensorService:
         self._publish_status(now)
         return (row + 1) * period + grace
 
-    def _follow_models(self, now: float) -> None:
-        # There may be no release yet. The device reports one that does not load.
-        with suppress(ConfigError):
+    def _load_release(self) -> str:
+        """Use the latest release. Return why that fails, or an empty string."""
+        try:
             self._current = self._current or CurrentModel(self._release)
             if (model := self._current.latest()) is not self._model:
                 self._model, self._released = model, _window_of(model)
+        except NoReleaseError:
+            return ""
+        except ConfigError as error:
+            return str(error)
+        return self._current.problem
+
+    def _follow_models(self, now: float) -> None:
+        problem = self._load_release()
+        if problem and problem != self._release_problem:
+            _log.error("the latest release does not load, so it gives no results: %s", problem)
+        self._release_problem = problem
         windows = list(dict.fromkeys(each for each in (self._released, self.training) if each))
         if windows != self._windows:
             self._windows = windows
@@ -148,6 +164,8 @@ class SensorService:
         for (channel, cause), count in sorted(self._collector.skipped.items()):
             skipped.setdefault(channel, {})[cause] = count
         problems = [self._config.find_mismatch(series.units) for series, _ in self._windows]
+        if self._release_problem:
+            problems.append("the latest release does not load. The device's log says why")
         if self._model is not None and self._released is None:
             problems.append("the released model describes no channels. Publish a model from a description")
         status = SensorStatus(online=True, problem=next(filter(None, problems), None), skipped=skipped)

@@ -38,6 +38,10 @@ _ATTEMPTS: Final = 5
 Stamp = tuple[int, int]
 
 
+class NoReleaseError(ConfigError):
+    """The device has not released a model yet."""
+
+
 class CurrentModel:
     """The released model on this device. It is thread-safe, and runs one call at a time.
 
@@ -57,6 +61,7 @@ class CurrentModel:
         self._guard = threading.Lock()
         self._loaded: LoadedModel | None = None
         self._seen: Stamp | None = None
+        self._problem = ""
         with self._guard:
             # An application may start before the first release.
             if self._stamp() is not None:
@@ -136,6 +141,11 @@ class CurrentModel:
         return int(loaded.about["version"]) if loaded else 0
 
     @property
+    def problem(self) -> str:
+        """Why the latest release did not load; empty if it did, or if there is none yet."""
+        return self._problem
+
+    @property
     def name(self) -> str:
         """The model's name."""
         return str(self.about["name"])
@@ -171,14 +181,15 @@ class CurrentModel:
         stamp = self._stamp()
         if stamp is not None and stamp != self._seen:
             try:
-                self._loaded = self._load()
+                self._loaded, self._problem = self._load(), ""
             except ConfigError as error:
+                self._problem = str(error)
                 if self._loaded is None:
                     raise
                 _log.warning("the new model cannot be used: %s. Version %d stays in use", error, self.version)
             self._seen = stamp
         if self._loaded is None:
-            raise ConfigError(
+            raise NoReleaseError(
                 f"{self._directory} has no model yet. The device saves each release in the `release` subdirectory of "
                 "its state directory. An untrained model is not released: see `fleetfed release list`"
             )

@@ -95,6 +95,13 @@ class ReadingStore:
         with storage_errors(self._path):
             return int(self._db.execute(query, (machine, ALARM)).fetchone()[0])
 
+    def open_alarm(self, machine: str) -> float | None:
+        """Return the Unix time at which a machine's open alarm began, or None."""
+        query = "SELECT max(since) FROM stretches WHERE machine = ? AND label = ? AND until = ?"
+        with storage_errors(self._path):
+            since: float | None = self._db.execute(query, (machine, ALARM, NO_END)).fetchone()[0]
+        return since
+
     def recent(self, machine: str, since: float) -> dict[str, Array]:
         """Return a machine's readings from a Unix time on, by channel."""
         with storage_errors(self._path):

@@ -18,13 +18,16 @@ from fleetfed.device import CurrentModel
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
 from fleetfed.device.sensors import buffer, messages
 from fleetfed.device.sensors.collector import Collector
+from fleetfed.device.sensors.link import SensorLink
+from fleetfed.device.sensors.service import SensorService
+from fleetfed.device.sensors.supervisor import Setup
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.store import ReadingStore
+from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.errors import ConfigError
@@ -266,3 +269,54 @@ def test_a_machine_that_the_owner_forgets_leaves_the_store_and_the_release(watch
     watching.send("out/typo/label", label="forget")
     watching.calibrate()
     assert list(watching.store.machines()) == list(watching.current.latest().about["machines"]) == ["p1"]
+
+
+def test_an_unreadable_state_is_reported_and_keeps_its_alarm_until_the_repair(watching: Device, caplog) -> None:
+    watching.run(rows(20, seed=1) * FAULT)
+    watching.collector.save(watching.now)
+    before = len(watching.examples())
+    watching.store.write({"p1": Changes(state=b"corrupt")})
+    watching.store.close()
+    watching.start()
+    watching.restart()
+    assert caplog.text.count("the stored state of machine 'p1' cannot be read") == 1
+    assert watching.collector.machines["p1"].monitor.has_alarm
+    assert not watching.run(rows(50))["alarm"]
+    assert len(watching.examples()) > before
+
+
+async def test_a_release_that_does_not_load_is_reported_until_one_does(
+    device: Device, monkeypatch: pytest.MonkeyPatch, caplog
+) -> None:
+    def step() -> tuple[Any, str]:
+        device.now += 10
+        service._step(device.now)
+        return json.loads(sent["fleetfed/d/p1/result"]), json.loads(sent["fleetfed/d/status"]).get("problem", "")
+
+    def release_corrupt_file() -> None:
+        device.release(model("forecaster"))
+        path = (setup.release / "model.tflite").resolve()
+        path.unlink()
+        path.write_bytes(b"corrupt")
+
+    sent: dict[str, bytes] = {}
+    monkeypatch.setattr(SensorLink, "publish", lambda _, topic, payload: sent.update({topic: payload}))
+    device.run(rows(WINDOW))
+    device.restart()
+    setup = Setup.of(device.config.data, device.config.state, device="d", task="")
+    service = SensorService(setup, device.store, lambda: None)
+    result, problem = step()
+    assert (result["state"], problem) == ("learning", "")
+
+    release_corrupt_file()
+    step()
+    result, problem = step()
+    assert (result["state"], "does not load" in problem, caplog.text.count("does not load")) == ("failed", True, 1)
+
+    device.release(model("classifier"))
+    result, problem = step()
+    assert (result["version"], problem) == (2, "")
+
+    release_corrupt_file()
+    result, problem = step()
+    assert (result["version"], "does not load" in problem) == (2, True)
