@@ -34,6 +34,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.series import ANOMALY_MARGIN
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
@@ -238,7 +239,9 @@ class Run:
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
-    def anomaly(self, x: Any, *, normal: Data, margin: float = 1.4, holdout: float = 0.2, machine: str = "") -> Anomaly:
+    def anomaly(
+        self, x: Any, *, normal: Data, margin: float = ANOMALY_MARGIN, holdout: float = 0.2, machine: str = ""
+    ) -> Anomaly:
         """Return what `CurrentModel.anomaly` returns on a device that has this model.
 
         Args:

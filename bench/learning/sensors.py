@@ -31,6 +31,7 @@ from fleetfed.sdk.models import as_run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.series import ANOMALY_MARGIN
 from fleetfed.shared.model.table import write_weights
 
 ROUNDS: Final = 20
@@ -138,7 +139,7 @@ def anomaly_scores(run: fleetfed.Run | None, device: Device) -> Any:
         return found.error / found.threshold
     mean, std = device.earlier.mean((0, 1)), device.earlier.std((0, 1))
     normal, later = (np.square((x - mean) / std).mean((1, 2)) for x in (device.earlier, device.later))
-    return later / (1.4 * np.quantile(normal, 0.99))
+    return later / (ANOMALY_MARGIN * np.quantile(normal, 0.99))
 
 
 def score_faults(runs: Sequence[Any], devices: Sequence[Device]) -> Scores:

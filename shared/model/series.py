@@ -14,6 +14,8 @@ from fleetfed.shared.schema import Length, Range
 MOST_CHANNELS: Final = 64
 MOST_ROWS: Final = 4096
 """The limit on a window, on a horizon and on a gap, in periods."""
+ANOMALY_MARGIN: Final = 1.4
+"""The default of ``release.anomaly_margin``."""
 Period = Annotated[float, Range(0.01, 86_400.0)]
 ValidRange = Annotated[tuple[Annotated[float, Range(-1e15, 1e15)], ...], Length(2, 2)]
 

@@ -20,6 +20,7 @@ from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.anomaly import describe_threshold
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.models import zoo
+from fleetfed.sdk.run import Run
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -122,3 +123,9 @@ def test_a_standardizing_model_has_errors_and_threshold_in_standard_deviations(t
     found = current.anomaly(new)
     assert found.error == pytest.approx(np.square((current.predict(new) - new) / std).mean(axis=1), rel=1e-4)
     assert 0.001 < found.is_anomaly.mean() < 0.025
+
+
+def test_a_run_and_a_device_have_the_same_threshold_by_default(tmp_path: Path, trained: bytes) -> None:
+    Examples(tmp_path).extend(x := normal(200, seed=2))
+    simulated = Run(model=trained, card=CARD).anomaly(x, normal=tmp_path, holdout=DataConfig().holdout)
+    assert simulated.threshold == pytest.approx(release(tmp_path, trained).anomaly(x).threshold)
