@@ -149,7 +149,9 @@ def device(
         output.print_json({"invitation": text, "label": label, "site": grant.site, "expires": now + expires})
         return
     devices = "the device" if count == 1 else f"up to {count} devices"
-    click.echo(f"Run this on {devices}, with --data PATH for the training data:", err=True)
+    click.echo(
+        f"Run this on {devices}, with --data PATH for training data, or --settings FILE for sensor topics:", err=True
+    )
     print(f"sudo fleetfed join {text}", flush=True)
     click.echo(
         f"It is for the site {grant.site}, until {output.when(now + expires)}. To cancel it: fleetfed revoke {label}",

@@ -43,6 +43,11 @@ def test_init_says_what_a_missing_validation_set_leaves_unprotected(
     assert ("Only a validation set protects releases" in capsys.readouterr().out) != validated
 
 
+def test_device_invitation_says_how_to_name_data_or_sensors(hub: JoinedHub, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["invite", "device"]) == 0
+    assert "--data PATH for training data, or --settings FILE for sensor topics" in capsys.readouterr().err
+
+
 def test_key_directory_keeps_no_private_key_of_an_invited_member(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker north.example")
     hub.run("invite operator alice")
