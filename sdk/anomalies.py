@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import warnings
+
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
 from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.model.interpreter import Model
 
 
@@ -30,4 +33,10 @@ def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float,
         raise ConfigError(f"a threshold needs {FEWEST_EXAMPLES} held-out examples. Pass more data as `normal`")
     if card.scales_on_device:
         x = statistics_in(entry).standardize(x)
+    elif card.inputs[0].std or card.inputs[0].scaling is Scaling.NONE:
+        warnings.warn(
+            f"model {card.name} does not use each machine's own statistics, so it misses faults if machines or "
+            'channels differ in size. Build it with fleetfed.build(model, standardize="device")',
+            stacklevel=3,
+        )
     return detect(x, model.infer(x), card.inputs[0].std, entry["threshold"])

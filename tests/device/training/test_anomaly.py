@@ -125,7 +125,14 @@ def test_a_standardizing_model_has_errors_and_threshold_in_standard_deviations(t
     assert 0.001 < found.is_anomaly.mean() < 0.025
 
 
+@pytest.mark.filterwarnings("ignore:.*own statistics")
 def test_a_run_and_a_device_have_the_same_threshold_by_default(tmp_path: Path, trained: bytes) -> None:
     Examples(tmp_path).extend(x := normal(200, seed=2))
     simulated = Run(model=trained, card=CARD).anomaly(x, normal=tmp_path, holdout=DataConfig().holdout)
     assert simulated.threshold == pytest.approx(release(tmp_path, trained).anomaly(x).threshold)
+
+
+def test_a_run_warns_if_its_detector_does_not_use_each_machines_statistics(trained: bytes) -> None:
+    x = 230 + normal(100, seed=2)
+    with pytest.warns(UserWarning, match='standardize="device"'):
+        Run(model=trained, card=CARD).anomaly(x, normal=x)
