@@ -171,7 +171,7 @@ async def test_aborted_rounds_and_divergence_fire_alerts(tmp_path: Path) -> None
             await fleet.begin(3, stop_at_divergence=False)
             await prometheus.until(firing={"FleetfedValidationLossRising": [{}]})
             await fleet.finished(6)
-            await fleet.ask(Command.MODEL_ROLLBACK, version=5)
+            await fleet.ask(Command.MODEL_ROLLBACK, version=4)
             set_behavior(fleet, "explodes")
             await fleet.begin(3, stop_at_divergence=False)
             await prometheus.until(firing={"FleetfedRoundsAbort": [{}]}, quiet=("FleetfedValidationLossRising",))
