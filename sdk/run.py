@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -33,6 +34,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.series import ANOMALY_MARGIN
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
@@ -237,7 +239,9 @@ class Run:
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
-    def anomaly(self, x: Any, *, normal: Data, margin: float = 1.4, holdout: float = 0.2, machine: str = "") -> Anomaly:
+    def anomaly(
+        self, x: Any, *, normal: Data, margin: float = ANOMALY_MARGIN, holdout: float = 0.2, machine: str = ""
+    ) -> Anomaly:
         """Return what `CurrentModel.anomaly` returns on a device that has this model.
 
         Args:
@@ -339,6 +343,7 @@ class Run:
         """Return the ordinary .tflite that the run started from, with the trained weights.
 
         Its operators and the scales of its inputs and outputs stay, so applications and firmware need no change.
+        A warning names any weights that had to be clipped.
 
         Args:
             original: The path of that file. It is not changed.
@@ -348,7 +353,10 @@ class Run:
         """
         from fleetfed.models.importer.write_back import write_back
 
-        return write_back(tflite_source.read(Path(original)), self.model, self.card)
+        written = write_back(tflite_source.read(Path(original)), self.model, self.card)
+        if written.warning:
+            warnings.warn(written.warning, stacklevel=2)
+        return written.data
 
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
