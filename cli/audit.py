@@ -17,6 +17,7 @@ from fleetfed.shared.audit.check import check_anchor, read_logs
 from fleetfed.shared.audit.log import LOG, AuditEntry, AuditReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
+from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.trust.identity import Identity
 
 _DEFAULTS: Final = (Path("coordinator.toml"), Path("enroll.toml"))
@@ -64,7 +65,7 @@ def parse_time(text: str, *, now: datetime) -> datetime:
         "fleetfed audit --since monday",
         "fleetfed audit --config viewer.toml",
         "fleetfed audit --since 2026-12-01 --who alice --match round.abort",
-        "fleetfed audit --verify /var/lib/fleetfed/coordinator/coordinator.toml --anchors anchors",
+        "fleetfed audit --verify coordinator.toml --anchors anchors",
     )
 )
 @click.argument("logs", nargs=-1, metavar="[LOG]...", type=click.Path(path_type=Path, dir_okay=False, exists=True))
@@ -188,6 +189,11 @@ def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
         if path.suffix != ".toml":
             found[path] = None
             continue
+        # The settings name a key, which can name a library.
+        if owner := other_owner(path.absolute().parent):
+            raise ConfigError(
+                f"another account controls {path}, so root must not load it. Use `sudo -u '#{owner.st_uid}'`"
+            )
         try:
             settings = tomllib.loads(path.read_text("utf-8-sig"))
             state, identity = path.parent / settings["state"], path.parent / settings["identity"]

@@ -15,11 +15,11 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
-from fleetfed.shared.system import console, memory
+from fleetfed.shared.system import console, layout, memory
 from fleetfed.shared.system.files import DISK, other_owner
 from fleetfed.shared.system.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
@@ -64,12 +64,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     command: Command = options.command
     try:
         if "config" in options and options.config is None:
-            from fleetfed.device import joined
-
-            options.config = joined.find_settings()
-            owner = other_owner(options.config.parent)
-            if owner is not None:
-                return joined.run_as(owner.st_uid, [*arguments, f"--config={options.config}"])
+            options.config = _joined_settings()
+            if not os.geteuid() and (layout.CONFIG / "device").is_dir():
+                _continue_in_sandbox(options, arguments)
         return command(options)
     except ConfigError as error:
         console.print_error("fleetfed-device", error)
@@ -82,6 +79,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (FleetFedError, OSError, MemoryError) as error:
         console.print_error("fleetfed-device", f"{type(error).__name__}: {error}")
         return 1
+
+
+def _joined_settings() -> Path:
+    """Return the ``device.toml`` that `fleetfed join` has written."""
+    path = layout.DEVICE_SETTINGS
+    if not os.path.isdir(path.parent):
+        raise ConfigError(f"no device has joined in {layout.STATE}. Run `fleetfed join`, or pass --config FILE")
+    if not os.access(path.parent, os.R_OK):
+        raise ConfigError(f"cannot read {path.parent}: permission denied. Run this command with sudo")
+    return path
+
+
+def _continue_in_sandbox(options: argparse.Namespace, arguments: Sequence[str]) -> NoReturn:
+    if getattr(options, "model", None):
+        raise ConfigError("the device's sandbox may hide the file of --model. Run this with `sudo -u fleetfed-device`")
+    command = [sys.executable, "-P", "-m", "fleetfed.cli.join.device_command", *arguments]
+    os.execv(command[0], command)  # noqa: S606 - our own program
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -181,11 +195,12 @@ def _parser() -> argparse.ArgumentParser:
         "consent to taking part in rounds, and end a pause",
         "example: fleetfed-device resume --config device.toml",
     )
-    for command in (check, status, pause, resume):
-        command.add_argument(
-            "--config", type=Path, metavar="FILE", help="path to device.toml (default: that of this machine's device)"
-        )
+    for command in (pause, resume):
+        command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
     for command in (check, status):
+        command.add_argument(
+            "--config", type=Path, metavar="FILE", help="path to device.toml (default: that of the joined device)"
+        )
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
     renew = add("renew", _renew, "renew the device certificate", _RENEW)

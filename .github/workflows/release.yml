@@ -39,6 +39,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make packages ARGS=--release
+      - run: sudo apt-get update && sudo apt-get install --yes ./dist/amd64/*.deb && fleetfed --help
       - name: Collect them in one directory
         run: mkdir packages && find dist -name '*.deb' -exec cp {} packages \;
       - uses: actions/upload-artifact@v4

@@ -23,8 +23,12 @@ def start_services(*, is_boot: bool) -> int:
     systemd.require_root()
     failed = False
     for name in SERVERS_AND_DEVICE:
+        service = systemd.local_service(name)
+        if is_boot and systemd.has_unit(service):
+            # This is a retry for another service, and the owner may have stopped this one since.
+            continue
         try:
-            _start(systemd.local_service(name))
+            _start(service)
         except (FleetFedError, OSError) as error:
             # One service's damaged files must not keep the others down.
             console.print_lines(f"cannot start the {name}: {error}", file=sys.stderr)
@@ -39,6 +43,11 @@ def _start(service: LocalService) -> None:
         return
     settings = config.read(service.settings_file)
     service.validate(settings)
-    systemd.prepare([service])
-    is_relinked = systemd.hand_over(service)
+    is_relinked = False
+    try:
+        systemd.prepare([service])
+        is_relinked = systemd.hand_over(service)
+    except (FleetFedError, OSError) as error:
+        # The partition may have become read-only. Only a service that runs can report that to the operator.
+        console.print_lines(f"warning: {service.name}: {error}", file=sys.stderr)
     systemd.start(service, settings, restart=is_relinked)

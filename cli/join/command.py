@@ -73,13 +73,7 @@ def _join(options: argparse.Namespace) -> int:
         _check_host(options, services)
     installations = _plan(options, invitation, services)
     if uses_systemd:
-        for each in installations:
-            render_unit(each.service, each.table)
-        if invitation is not None:
-            systemd.require_writable()
-        systemd.prepare(services)
-        # During an upgrade, a boot must still start the old release.
-        systemd.enable_boot(replace=not options.upgrade_from)
+        _prepare_host(options, installations, is_invited=invitation is not None)
     if invitation is not None and options.first_boot:
         check_date(invitation)
         first_boot.prepare(invitation, installations[0].table, tpm=options.tpm)
@@ -87,6 +81,8 @@ def _join(options: argparse.Namespace) -> int:
     if (uses_systemd or options.run) and any(each.name == "broker" for each in services):
         _require_mosquitto(install=uses_systemd)
 
+    if uses_systemd and invitation is None:
+        return _rejoin(options, installations)
     changes = [each.apply() for each in installations]
     if options.request:
         return _report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
@@ -97,8 +93,6 @@ def _join(options: argparse.Namespace) -> int:
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
-        if options.upgrade_from:
-            return _upgrade(options, installations, changes)
         outcomes, changed = _start(options, installations, changes)
         return _report(options, outcomes, changed=changed)
     outcomes = {each.service: _try_unstarted(each) for each in installations}
@@ -112,6 +106,19 @@ def _join(options: argparse.Namespace) -> int:
         )
         outcomes[operator] = Outcome({Check.CONNECTION: str(problem)})
     return _report(options, outcomes, changed=any(changes))
+
+
+def _prepare_host(options: argparse.Namespace, installations: list[Installation], *, is_invited: bool) -> None:
+    """Do everything that this machine may be unable to do, before an invitation is used up."""
+    for each in installations:
+        render_unit(each.service, each.table)
+    if is_invited:
+        systemd.require_writable()
+        if not options.first_boot:
+            systemd.require_persistent()
+    systemd.prepare([each.service for each in installations])
+    # During an upgrade, a boot must still start the old release.
+    systemd.enable_boot(replace=not options.upgrade_from)
 
 
 def _start(
@@ -170,12 +177,36 @@ def _try_unstarted(installation: Installation) -> Outcome:
     return outcome
 
 
-def _upgrade(options: argparse.Namespace, installations: list[Installation], changes: list[bool]) -> int:
+def _rejoin(options: argparse.Namespace, installations: list[Installation]) -> int:
+    """Apply settings or this release to the services that have joined. A damaged one holds up no other."""
+    intact, changes = [], []
+    damaged: _Outcomes = {}
+    for each in installations:
+        try:
+            has_changed = each.apply()
+            has_changed |= systemd.hand_over(each.service)
+        except (FleetFedError, OSError) as error:
+            damaged[each.service] = Outcome({Check.PROCESS: str(error)})
+        else:
+            intact.append(each)
+            changes.append(has_changed)
+    if options.upgrade_from:
+        return _upgrade(options, intact, changes, damaged)
+    outcomes, changed = _start(options, intact, changes)
+    return _report(options, outcomes | damaged, changed=changed)
+
+
+def _upgrade(
+    options: argparse.Namespace, installations: list[Installation], changes: list[bool], damaged: _Outcomes
+) -> int:
     """Switch the services to this release. A problem that the old one has too is reported, but is no failure."""
     only = [f"--only={name}" for name in options.only or ()]
 
     def try_new() -> upgrade.Outcomes:
-        return {each.service.name: trial.in_sandbox(each.service, each.table) for each in installations}
+        tried = {service.name: outcome for service, outcome in damaged.items()}
+        for each in installations:
+            tried[each.service.name] = trial.in_sandbox(each.service, each.table)
+        return tried
 
     def start_new() -> upgrade.Outcomes:
         outcomes, _ = _start(options, installations, changes)
@@ -187,7 +218,7 @@ def _upgrade(options: argparse.Namespace, installations: list[Installation], cha
 
     outcomes = upgrade.upgrade(try_new, start_new, start_old)
     systemd.enable_boot(replace=True)
-    _report(options, {each.service: outcomes[each.service.name] for each in installations})
+    _report(options, {each.service: outcomes[each.service.name] for each in installations} | damaged)
     return 0
 
 

@@ -16,4 +16,3 @@ _PROGRAMS: Final = {
 if __name__ == "__main__":
     for module in _PROGRAMS[sys.argv[1]]:
         importlib.import_module(f"fleetfed.{module}")
-    print("loaded")

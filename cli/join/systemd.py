@@ -50,6 +50,10 @@ def require_root(*, booted: bool = True) -> None:
         raise ConfigError("this machine does not run systemd. To run in the foreground, add --dir DIRECTORY --run")
     if os.geteuid():
         raise ConfigError("installing a service needs root. Use sudo, or add --dir DIRECTORY --run")
+    if other_owner(layout.CONFIG):
+        raise ConfigError(f"{layout.STATE} must belong to root. Move that directory away, or use --dir")
+    if layout.CURRENT.exists() and not layout.is_packaged():
+        raise ConfigError("this machine has FleetFed's packages, but this command is from pip. Run /usr/bin/fleetfed")
 
 
 def install_mosquitto() -> None:
@@ -65,11 +69,9 @@ def prepare(services: Sequence[LocalService]) -> None:
     """Create the accounts and root's directories. A machine that cannot do that has not used its invitation yet.
 
     Raises:
-        ConfigError: Another account controls the directory, or a unit in ``/etc`` would hide the service's.
+        ConfigError: A unit in ``/etc`` would hide the service's.
         CommandFailedError: A system command failed.
     """
-    if other_owner(layout.CONFIG):
-        raise ConfigError(f"{layout.STATE} must belong to root. Move that directory away, or use --dir")
     for directory in (layout.STATE, layout.CONFIG):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)
@@ -97,15 +99,32 @@ def require_writable() -> None:
         ) from error
 
 
+def require_persistent() -> None:
+    """Raise `ConfigError` if a reboot would delete the identity and the privacy ledger. Warn if it might."""
+    kind = _run("stat", "--file-system", "--format=%T", str(layout.STATE)).strip()
+    if kind in ("tmpfs", "ramfs"):
+        raise ConfigError(f"{layout.STATE} is in memory ({kind}). Mount a persistent partition there, and join again")
+    if kind == "overlayfs":
+        console.print_lines(f"warning: {layout.STATE} is on an overlay. It must survive a reboot.", file=sys.stderr)
+
+
 def enable_boot(*, replace: bool) -> None:
     """Make a release from pip start the services at boot, unless another does and ``replace`` is false."""
     path = _PERMANENT_UNITS / "fleetfed.service"
     if layout.is_packaged() or (path.exists() and not replace):
         return
+    if other_owner(Path(sys.prefix)):
+        message = f"warning: root runs {sys.prefix} at each boot, but another account can change it. Install in /opt."
+        console.print_lines(message, file=sys.stderr)
     text = render_boot(boot_program()).encode()
     if not path.exists() or path.read_bytes() != text:
         write_atomic(path, text)
     _run("systemctl", "enable", path.name)
+
+
+def has_unit(service: LocalService) -> bool:
+    """Return whether the service's unit has been written since the boot."""
+    return (_UNITS / f"{service.account}.service").exists()
 
 
 def is_masked(service: LocalService) -> bool:
@@ -232,8 +251,8 @@ def unit_text(service: LocalService, settings: Table) -> str:
     return "\n\n".join(parts)
 
 
-def run_once(name: str, text: str) -> str:
-    """Run a temporary unit to its end, and remove it. Return how it ended.
+def run_once(name: str, text: str) -> tuple[int, str]:
+    """Run a temporary unit to its end, and remove it. Return its exit status, and how it ended.
 
     Raises:
         CommandFailedError: A system command failed.
@@ -242,13 +261,13 @@ def run_once(name: str, text: str) -> str:
     # A drop-in may hold secrets.
     write_atomic(path, text.encode(), mode=0o600)
     try:
-        with suppress(CommandFailedError):
-            _run("systemctl", "start", path.name)
+        _run("systemctl", "start", path.name)
+    except CommandFailedError:
         unit = _show(path.name, "Result", "ExecMainStatus")
-        ending = f"{unit['Result']}, status {unit['ExecMainStatus']}"
-        if unit["Result"] != "success":
-            ending += f": {_last_line(name)}"
-        return ending
+        status = int(unit["ExecMainStatus"]) or 1
+        return status, f"{unit['Result']}, status {status}: {_last_line(name)}"
+    else:
+        return 0, "status 0"
     finally:
         for verb in ("stop", "reset-failed"):
             with suppress(CommandFailedError):

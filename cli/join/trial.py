@@ -7,7 +7,8 @@ import os
 import subprocess
 import sys
 import tempfile
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
+from io import FileIO
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +17,7 @@ from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
-from fleetfed.cli.join.unit import render_trial
+from fleetfed.cli.join.unit import render_trial, unit_word
 from fleetfed.shared.wire.tasks import DEFAULT
 
 SECONDS: Final = 600
@@ -24,6 +25,16 @@ SECONDS: Final = 600
 _MAX_OUTPUT: Final = 1 << 16
 _INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
 _CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING)
+
+
+@dataclass(frozen=True, slots=True)
+class Completed:
+    """A command that has run in a sandbox. ``status`` is 0 if it succeeded, and ``ending`` describes a failure."""
+
+    status: int
+    ending: str
+    output: bytes
+    errors: bytes
 
 
 def in_sandbox(service: LocalService, settings: Table) -> Outcome:
@@ -35,25 +46,38 @@ def in_sandbox(service: LocalService, settings: Table) -> Outcome:
         CommandFailedError: A system command failed.
     """
     if service.name == "device":
-        return _parse(*_run_in_sandbox(service, settings, _command(service)))
-    command = [sys.executable, "-P", "-m", "fleetfed.cli.join.load", service.name]
-    output, ending = _run_in_sandbox(service, settings, command)
-    if output.strip() == b"loaded":
-        return Outcome({Check.PROCESS: ""})
-    return Outcome({Check.PROCESS: f"its program does not load ({ending})"})
+        done = run_in_sandbox(service, settings, _command(service))
+        return _parse(done.output, done.ending)
+    done = run_in_sandbox(service, settings, [sys.executable, "-P", "-m", "fleetfed.cli.join.load", service.name])
+    if done.status:
+        return Outcome({Check.PROCESS: f"its program does not load ({done.ending})"})
+    return Outcome({Check.PROCESS: ""})
 
 
-def _run_in_sandbox(service: LocalService, settings: Table, command: list[str]) -> tuple[bytes, str]:
-    """Return what the command printed, and how it ended."""
+def run_in_sandbox(
+    service: LocalService, settings: Table, command: list[str], *, read_errors: bool = False
+) -> Completed:
+    """Run a command as the service's unit would. Without ``read_errors``, its standard error goes to the journal."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-", dir="/run") as directory:
-        # Unlike a file, a pipe holds only so much. Its writer then waits until the time is up.
-        pipe = Path(directory) / "output"
-        os.mkfifo(pipe, 0o600)
-        with open(os.open(pipe, os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as reader:
-            text = render_trial(service, systemd.unit_text(service, settings), command, output=pipe, seconds=SECONDS)
-            ending = systemd.run_once(f"fleetfed-trial-{os.getpid()}", text)
-            output = reader.read(_MAX_OUTPUT) or b""
-    return output, f"{ending}. See `journalctl -t fleetfed-trial`"
+        output, errors = Path(directory, "output"), Path(directory, "errors")
+        unit = systemd.unit_text(service, settings)
+        text = render_trial(service, unit, command, output=output, seconds=SECONDS)
+        if read_errors:
+            text += f"StandardError=file:{unit_word(errors)}\n"
+        with _open_pipe(output) as output_pipe, _open_pipe(errors) as error_pipe:
+            status, ending = systemd.run_once(f"fleetfed-trial-{os.getpid()}", text)
+            return Completed(
+                status=status,
+                ending=f"{ending}. See `journalctl -t fleetfed-trial`",
+                output=output_pipe.read(_MAX_OUTPUT) or b"",
+                errors=error_pipe.read(_MAX_OUTPUT) or b"",
+            )
+
+
+def _open_pipe(path: Path) -> FileIO:
+    # Unlike a file, a pipe holds only so much. Its writer then waits until the time is up.
+    os.mkfifo(path, 0o600)
+    return FileIO(os.open(path, os.O_RDWR | os.O_NONBLOCK))
 
 
 def without_systemd(device: LocalService) -> Outcome:

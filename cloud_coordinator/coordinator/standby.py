@@ -22,6 +22,7 @@ from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.service import Service, run_program
+from fleetfed.shared.system.extras import how_to_install
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -155,7 +156,7 @@ def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
         # The pool keeps its one connection, and so `_NEXT`, between the checks. It reconnects after a failure.
         engine = sa.create_engine(config.database_url, pool_size=1, connect_args=readiness.DATABASE_TIMEOUTS)
     except (SQLAlchemyError, ModuleNotFoundError) as error:
-        raise ConfigError(f"storage.database: {error}. Check the URL and `pip install 'fleetfed[postgres]'`") from error
+        raise ConfigError(f"storage.database: {error}. Check the URL, and {how_to_install('postgres')}") from error
 
     made: list[Standby] = []
 

@@ -8,9 +8,13 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Final
 
 from deploy.packages import build, catalog
 from fleetfed.shared.version import VERSION
+
+_INSTALL_MB: Final = 60
+_UPGRADE_MB: Final = 3
 
 
 def main() -> None:
@@ -45,6 +49,17 @@ def main() -> None:
                     _keep(build.build_libraries(name, architecture, out, fast=options.fast))
             if "server" in available:
                 _keep(build.build_hub(out))
+            if not options.fast:
+                _check_download(code, build.build_libraries("runtime", architecture, out))
+
+
+def _check_download(code: Path, runtime: Path) -> None:
+    """Print what a device downloads beside the limits, and exit if it is more."""
+    upgrade = code.stat().st_size / 1e6
+    install = upgrade + runtime.stat().st_size / 1e6
+    print(f"Device: {install:.1f} MB to install (limit {_INSTALL_MB}), {upgrade:.1f} to upgrade (limit {_UPGRADE_MB})")
+    if install > _INSTALL_MB or upgrade > _UPGRADE_MB:
+        sys.exit("the device's packages are too large. Leave out unused files in deploy/packages/bundle.py")
 
 
 def _keep(file: Path) -> None:

@@ -6,7 +6,6 @@ Every package unpacks into ``/opt/fleetfed/unpacked``, from which nothing runs.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 import subprocess
@@ -28,6 +27,7 @@ from fleetfed.shared.system import layout
 
 _FILES: Final = catalog.HERE / "files"
 _SITE: Final = f"{STANDARD_LIBRARY}/site-packages"
+_EPOCH: Final = "1700000000"
 _PROGRAMS: Final = {"fleetfed": "cli", "fleetfed-device": "device", "fleetfed-gateway": "gateway"}
 _LAUNCHER: Final = """\
 #!/bin/sh
@@ -64,10 +64,10 @@ def build_libraries(name: str, architecture: str, out: Path, *, fast: bool = Fal
         if name == "runtime":
             _add_interpreter(draft, architecture)
             # Python reads these files in alphabetical order, so the owner's libraries replace none of the locked ones.
-            _write(site / "owner.pth", f"{layout.LIBRARIES}\n")
+            # Root ignores them: whoever can write to the data partition must not gain root.
+            _write(site / "owner.pth", f"import os, sys; os.geteuid() and sys.path.append('{layout.LIBRARIES}')\n")
         else:
-            base = catalog.base_of(name)
-            draft.fields["Depends"] = f"fleetfed-{base} (>= {serial(base)})"
+            draft.fields["Depends"] = f"fleetfed-{catalog.base_of(name)}"
             # Two extras may need the same library, and dpkg lets only one package own a path.
             _write(site / f"extra-{name}.pth", f"../../extras/{name}\n")
             site = draft.release / "lib/extras" / name
@@ -92,10 +92,10 @@ def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> 
     """Build the package ``fleetfed`` from a source tree; return its file."""
     file = out / f"fleetfed_{version}_all.deb"
     with _package(file, "federated learning for fleets of IoT devices over MQTT", fast=fast) as draft:
-        digest = _add_wheel(source, draft.release / _SITE)
+        _add_wheel(source, draft.release / _SITE)
         # Servers compile these when they install, which saves each device a third of an upgrade's download.
         bundle.compile_sources(draft.release, exclude="/site-packages/fleetfed/(cloud_coordinator|models|sdk)/")
-        _write(draft.release / "parts/code", f"{file.stem} {digest}\n")
+        _write(draft.release / "parts/code", f"{file.stem}\n")
         # A unit cannot name a path with a tilde.
         _write(draft.release / "VERSION", f"{version.replace('~', '-')}\n")
         for program, module in _PROGRAMS.items():
@@ -104,20 +104,20 @@ def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> 
         _add_system_files(draft.root)
         draft.fields["Depends"] = f"fleetfed-runtime (= {serial('runtime')}), systemd"
         optional = [name for name in catalog.LIBRARIES if name != "runtime"]
-        draft.fields["Breaks"] = ", ".join(f"fleetfed-{name} (<< {serial(name)})" for name in optional)
+        others = [f"fleetfed-{name} (<< {serial(name)}), fleetfed-{name} (>> {serial(name)})" for name in optional]
+        draft.fields["Breaks"] = ", ".join(others)
         draft.fields["Suggests"] = "ca-certificates, tpm2-tools"
     return file
 
 
-def _add_wheel(source: Path, site: Path) -> str:
-    """Unpack FleetFed's own wheel; return its SHA-256."""
+def _add_wheel(source: Path, site: Path) -> None:
+    """Unpack FleetFed's own wheel."""
     with tempfile.TemporaryDirectory() as directory:
         command = [sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={directory}"]
         subprocess.run(command, cwd=source, check=True, env=os.environ | {"HATCH_QUIET": "1"})
         (wheel,) = Path(directory).glob("*.whl")
         with zipfile.ZipFile(wheel) as archive:
             archive.extractall(site)
-        return hashlib.sha256(wheel.read_bytes()).hexdigest()
 
 
 def _add_system_files(root: Path) -> None:
@@ -155,7 +155,7 @@ def _package(file: Path, summary: str, *, fast: bool = False) -> Iterator[_Draft
             _write(documents / "copyright", (_FILES / "copyright").read_text() + listed)
         else:
             _write(documents / "copyright", (catalog.ROOT / "LICENSE").read_text())
-        size = sum(path.lstat().st_size for path in draft.root.rglob("*"))
+        size = sum(path.lstat().st_size for path in draft.root.rglob("*") if not path.is_dir())
         fields = {"Package": name, "Version": version, "Architecture": architecture, "Installed-Size": size // 1024}
         fields |= {"Maintainer": "The FleetFed authors", "Section": "net", "Priority": "optional", **draft.fields}
         fields["Description"] = f"FleetFed: {summary}"
@@ -166,7 +166,8 @@ def _package(file: Path, summary: str, *, fast: bool = False) -> Iterator[_Draft
         compression = ["-Zgzip", "-z1"] if fast else ["-Zxz"]
         packed = Path(directory, file.name)
         command = ["dpkg-deb", "--root-owner-group", *compression, "--build", str(draft.root), str(packed)]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        # With a fixed time, another build of an unchanged package has the same bytes.
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=os.environ | {"SOURCE_DATE_EPOCH": _EPOCH})
         shutil.move(packed, file)
 
 

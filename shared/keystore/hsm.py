@@ -10,11 +10,12 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.keystore import passphrase
+from fleetfed.shared.system.extras import how_to_install
 
 try:
     import pkcs11
 except ImportError as error:
-    raise ConfigError("a key in a PKCS#11 token needs python-pkcs11; run `pip install 'fleetfed[pkcs11]'`") from error
+    raise ConfigError(f"a key in a PKCS#11 token needs python-pkcs11: {how_to_install('pkcs11')}") from error
 
 _ATTRIBUTES: Final = {"token", "serial", "object", "id", "module-path", "pin-source"}
 _IGNORED: Final = {"manufacturer", "model", "type"}

@@ -19,9 +19,9 @@ def how_to_install(extra: str) -> str:
     if not layout.is_packaged():
         return f"pip install 'fleetfed[{extra}]'"
     if extra == "coordinator":
-        return "install the package fleetfed-server"
+        return "install the package fleetfed-server, which exists for 64-bit systems"
     if extra in _PACKAGED:
-        return f"install the package fleetfed-{extra}"
+        return f"install the package fleetfed-{extra}, which exists for 64-bit systems"
     return f"put the libraries of the extra {extra} into {layout.LIBRARIES}"
 
 

@@ -199,7 +199,6 @@ def test_failed_upgrade_stops_at_the_first_device_and_rolls_it_back(bed: Bed) ->
 
 
 def test_upgrade_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None:
-    old = running_release(bed, SECOND)
     bed.power("stop", FIRST)
     play = bed.play("upgrade", "--limit", f"!{CLOUD}", common_packages=bed.packages("0.1.2")).succeeded()
     bed.power("start", FIRST)
@@ -207,7 +206,7 @@ def test_upgrade_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None
     for host, service in ((HUB, "enroller"), (HUB, "broker"), (HUB, "gateway"), (SECOND, "device")):
         assert running_release(bed, host, service).startswith("0.1.2-")
     bed.play("upgrade", "--limit", f"{FIRST},{SECOND}").succeeded()
-    assert running_release(bed, SECOND) == old
+    assert running_release(bed, SECOND).startswith("0.1.0-")
     assert_trains(bed, 3)
 
 

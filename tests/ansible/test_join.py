@@ -75,11 +75,11 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoneHost]:
 def test_first_boot_erases_the_invitation_before_the_device_connects_and_still_finishes(host: LoneHost) -> None:
     line = json.loads(host.shell("fleetfed invite device --count 2 --json"))["invitation"]
     host.shell(f"fleetfed join {line} --first-boot; ln /var/lib/fleetfed/config/device.invitation /var/lib/same-blocks")
-    host.shell("systemctl mask --now fleetfed-broker; systemctl start fleetfed")
+    host.shell("systemctl stop fleetfed-broker; systemctl start fleetfed")
     host.wait("test ! -e /var/lib/fleetfed/config/device.invitation")
     assert host.shell("tr -d '\\0' < /var/lib/same-blocks") == ""
     host.shell("systemctl stop fleetfed-join; test -e /var/lib/fleetfed/config/first-boot.toml")
-    host.shell("! systemctl is-active fleetfed-broker && systemctl unmask fleetfed-broker && systemctl start fleetfed")
+    host.shell("! systemctl is-active fleetfed-broker && systemctl start fleetfed-broker fleetfed")
     host.wait("test ! -e /var/lib/fleetfed/config/first-boot.toml")
     host.shell("systemctl is-active fleetfed-device")
     host.shell(f"! grep -rqF -e {line} /etc /var/lib/fleetfed")

@@ -99,7 +99,7 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
         text = config.read_text().replace('"state"', f'"{config.parent}/state"')
         (root / config.name).write_text(text.replace('"../', f'"{fleet.directory.path}/'))
     shutil.copy(fleet.directory.role(BROKER) / "acl", root)
-    for directory in ("models", "recordings", "etc/fleetfed"):
+    for directory in ("models", "recordings"):
         (root / directory).mkdir(parents=True)
     data = digits().take(np.arange(200))
     for name in ("examples.npz", "samples.npz", "recordings/a.npz", "recordings/b.npz"):
@@ -110,7 +110,7 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
     (root / "fleet.csv").write_text("id,site\nd-91,north\n")
     for line in (
         f"cp {fleet.directory.path}/operator.toml . && cp operator.toml o.toml && cp broker.toml north.toml",
-        "cp coordinator.toml etc/fleetfed && touch cnn.keras mymodel.py",
+        "touch cnn.keras mymodel.py",
         "fleetfed model build digits --out . && cp digits.tflite models/cnn.tflite && cp digits.card models/cnn.card",
         "cp models/cnn.tflite models/cnn.card .",
         "fleetfed keys policy show > policy.toml",

@@ -25,5 +25,5 @@ def test_changed_content_without_a_new_version_stops_the_build(monkeypatch: pyte
 def test_missing_extra_names_its_package_in_a_packaged_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layout, "is_packaged", lambda: True)
     for name in (*catalog.DATA_EXTRAS, *catalog.SERVER_EXTRAS):
-        assert extras.how_to_install(name).endswith(f"fleetfed-{name}")
+        assert f"package fleetfed-{name}," in extras.how_to_install(name)
     assert extras.how_to_install("torch").endswith("/var/lib/fleetfed/libraries")

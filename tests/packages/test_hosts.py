@@ -18,9 +18,9 @@ from fleetfed_testing.containers import require_engine
 from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
-from deploy.packages.build import build_hub
+from deploy.packages import build, catalog
 from tests.ansible.bed import ROOT, VOLUMES, run
-from tests.packages.builds import code_package, library_package
+from tests.packages.builds import ARCHITECTURE, code_package, library_package
 from tests.packages.hosts import NETWORK, Host, image
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("packages")]
@@ -65,7 +65,7 @@ def start_hosts(directory: Path) -> None:
         shutil.copy(library_package(name), directory)
     for fault, version in (("", "1.0"), ("", "1.1"), *BROKEN.items()):
         code_package(version, directory, fault)
-    build_hub(directory)
+    build.build_hub(directory)
     run("docker", "network", "create", "--internal", NETWORK, check=False)
     HUB.up(image("bookworm"), directory, *VOLUMES)
     BOARD.up(image("bullseye"), directory, *VOLUMES)
@@ -131,6 +131,7 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
     join = f"fleetfed join {invite()} --data /packages/2.npz"
     KIOSK.up(KIOSK.container, packages, "--read-only")
     assert "Mount a writable partition" in KIOSK.shell(f"! {join} 2>&1")
+    assert "is in memory" in KIOSK.shell(f"mount -t tmpfs none {STATE}; ! {join} 2>&1")
 
     partition = f"--volume={packages.with_name('partition')}:{STATE}"
     KIOSK.up(KIOSK.container, packages, "--read-only", partition)
@@ -148,7 +149,7 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
 def mender(version: str) -> str:
     write = f"mender-artifact write module-image -T fleetfed -t board -n {version} -f {code(version)} -o /tmp/a.mender"
     BOARD.shell(f"{write}; install -D /packages/mender-module /usr/share/mender/modules/v3/fleetfed")
-    BOARD.shell("mkdir -p /var/lib/mender; echo device_type=board > /var/lib/mender/device_type")
+    BOARD.shell("mkdir -p $(readlink -m /var/lib/mender); echo device_type=board > /var/lib/mender/device_type")
     BOARD.shell("mkdir -p /etc/mender; echo artifact_name=first > /etc/mender/artifact_info")
     return "mender install /tmp/a.mender 2>&1"
 
@@ -165,6 +166,7 @@ def test_mender_reports_a_broken_release_and_the_old_one_runs(fault: str) -> Non
 
 def test_mender_installs_a_good_release_that_keeps_the_owners_libraries() -> None:
     BOARD.shell(f"install -D /dev/stdin {STATE}/libraries/mine.py", stdin="def same(x, y): return x, y")
+    BOARD.shell("! /opt/fleetfed/current/bin/python3 -c 'import mine'")
     BOARD.shell("fleetfed join --set device.data.processing=mine:same")
     BOARD.shell(mender("1.1"))
     assert BOARD.running_version() == "1.1"
@@ -188,10 +190,12 @@ def test_apt_rejects_a_repository_that_another_key_has_signed() -> None:
     HUB.shell("gpg --export fleet > /usr/share/keyrings/fleetfed.gpg; mkdir /srv/apt; rm /etc/apt/sources.list")
     HUB.shell("systemd-run python3 -m http.server --directory /srv/apt 80")
     HUB.wait("bash -c ': </dev/tcp/hub/80'")
-    files = re.findall(r"^# (/etc/apt/\S+)\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-    assert len(files) == 2
+    files = re.findall(r"^# (/etc/\S+)\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
+    assert len(files) == 3
     for path, text in files:
-        HUB.shell(f"cat > {path}", stdin=text.replace("https://apt.example.org/stable", "http://hub"))
+        HUB.shell(
+            f"install -D -m 644 /dev/stdin {path}", stdin=text.replace("https://apt.example.org/stable", "http://hub")
+        )
     publish(BROKEN["server"], "thief")
     assert "NO_PUBKEY" in HUB.shell("! apt-get update 2>&1")
 
@@ -206,6 +210,21 @@ def test_unattended_upgrade_reports_a_broken_release_and_installs_the_next_one()
     HUB.shell("apt-get update; unattended-upgrade")
     assert {HUB.running_version(each) for each in ("enroller", "broker", "gateway", "coordinator")} == {"1.1"}
     assert_trains()
+
+
+def test_apt_completes_a_half_done_upgrade_of_the_runtime_despite_a_damaged_service(
+    packages: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(build, "serial", lambda name: catalog.serial(name) + (name == "runtime"))
+    code_package("1.2", packages)
+    build.build_libraries("runtime", ARCHITECTURE, packages / "next", fast=True)
+    HUB.shell("cp /packages/next/* /srv/apt")
+    publish("1.2")
+    key = f"{STATE}/enroller/identity/signing.key"
+    HUB.shell(f"mv {key} {key}.away; apt-get update; dpkg --unpack {code('1.2')}; ! apt-get check")
+    HUB.shell("systemctl daemon-reload; systemctl start apt-daily-upgrade")
+    assert HUB.shell(f"mv {key}.away {key}; dpkg --audit") == ""
+    assert {HUB.running_version(each) for each in ("enroller", "coordinator")} == {"1.2"}
 
 
 MOMENTS = {
@@ -244,6 +263,12 @@ def test_power_cut_during_an_upgrade_leaves_a_release_that_trains(kind: str, mom
     BOARD.cut_power()
     assert BOARD.running_version() == (new if moment == "switched" else old)
     assert json.loads(BOARD.shell("fleetfed-device check --json"))["default"]["training"] == ""
+
+
+def test_masked_service_stays_off_after_a_boot() -> None:
+    BOARD.shell("systemctl mask --now fleetfed-device; rm /run/systemd/system/fleetfed-device.service")
+    BOARD.shell("systemctl start --wait fleetfed; ! systemctl is-active fleetfed-device")
+    BOARD.shell("systemctl unmask fleetfed-device; fleetfed join --start")
 
 
 def test_dpkg_finishes_the_interrupted_upgrade() -> None:

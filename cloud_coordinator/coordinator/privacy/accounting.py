@@ -28,6 +28,7 @@ from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.cost import ORDERS, gaussian_precision, skellam_bounds
 from fleetfed.shared.schema import Length
+from fleetfed.shared.system.extras import how_to_install
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.fields import Count, Positive
@@ -284,5 +285,5 @@ def _import(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ConfigError(
-            "differential privacy needs the dp-accounting package. Run `pip install 'fleetfed[privacy]'`"
+            f"differential privacy needs the dp-accounting package: {how_to_install('privacy')}"
         ) from error

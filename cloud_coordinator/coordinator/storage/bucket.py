@@ -14,6 +14,7 @@ from typing import Any
 
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.blobstore import OBJECT_NAME
+from fleetfed.shared.system.extras import how_to_install
 
 
 class Bucket:
@@ -34,7 +35,7 @@ class Bucket:
 
             self._client, prefix = fsspec.core.url_to_fs(url, **arguments)
         except ImportError as error:
-            raise ConfigError(f"storage.blobs: {error}. Run `pip install 'fleetfed[s3]'`") from error
+            raise ConfigError(f"storage.blobs: {error}: {how_to_install('s3')}") from error
         except (ValueError, TypeError) as error:
             raise ConfigError(f"storage.blobs: {url!r}: {error}") from error
         self._prefix = prefix.rstrip("/")

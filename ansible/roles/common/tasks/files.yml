@@ -1,9 +1,11 @@
 ---
 # Writes what `fleetfed join` and the services read. join.yml describes the variables.
 - name: Create the directories
-  ansible.builtin.command:
-    cmd: install -d /var/lib/fleetfed/config /etc/systemd/system/fleetfed-{{ common_service }}.service.d
-    creates: /etc/systemd/system/fleetfed-{{ common_service }}.service.d
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: directory
+    mode: "0755"
+  loop: [/var/lib/fleetfed/config, "/etc/systemd/system/fleetfed-{{ common_service }}.service.d"]
 
 - name: Write the settings
   ansible.builtin.copy:

@@ -6,6 +6,8 @@
   register: common_dpkg
   changed_when: false
   check_mode: false
+  # The host's answer selects files on the control node.
+  failed_when: common_dpkg.stdout is not match('(amd64|arm64|armhf)(\s[a-z-]+ fleetfed[a-z0-9-]*)*$')
 
 - name: Install
   when: common_selected | length > 0 and (not common_upgrade | default(false) or common_present | length > 0)
@@ -44,3 +46,10 @@
           {{ common_apt }}
       register: common_installed
       changed_when: "'Setting up' in common_installed.stdout"
+
+    - name: Stop the broker that Mosquitto's package has started, which the fleet does not use
+      ansible.builtin.systemd_service:
+        name: mosquitto
+        state: stopped
+        enabled: false
+      when: common_installed.stdout | default('') is search('unselected package mosquitto[.]')

@@ -1,5 +1,6 @@
 ---
-- name: Purge the packages, with the keys and the state
+- name: Purge the packages, and check that no keys remain
   ansible.builtin.shell:
-    cmd: dpkg --purge $(dpkg-query --show --showformat '${Package} ' 'fleetfed*')
-    removes: /var/lib/dpkg/info/fleetfed.list
+    cmd: dpkg --purge fleetfed $(dpkg-query --show --showformat '${Package} ' 'fleetfed-*'); ! ls -d /var/lib/fleetfed/*/identity
+  register: common_purged
+  changed_when: "'Purging' in common_purged.stdout"
