@@ -72,6 +72,8 @@ _log = logging.getLogger(__name__)
 _SHORTEST_WAIT: Final = 0.001
 _ARRIVING: Final = 1024
 """Bytes received since the last message from which another one is taken to be on its way; pings are fewer."""
+_LONGEST_SILENCE: Final = 3_600_000
+"""Milliseconds without a message after which the device checks that the broker still accepts it."""
 
 _Item = (
     ReceivedMessage
@@ -220,6 +222,8 @@ class DeviceRuntime:
             self._sensors = SensorProcess(setup, self._queue.put)
         self._systemd = Notifier()
         self._received = 0
+        self._steady = steady
+        self._silent_since = steady()
         self._stopping = False
         self._is_moving = False
         self._ended = threading.Event()
@@ -325,6 +329,7 @@ class DeviceRuntime:
             case ReceivedMessage(topic, payload, retained):
                 self._on_received(topic, payload, retained=retained)
                 self._session.ack()
+                self._silent_since = self._steady()
                 self._received = self._session.meter.snapshot().received
             case LinkProbed(sent):
                 self._sync.on_probed(sent, self._clock())
@@ -358,6 +363,7 @@ class DeviceRuntime:
             case _:
                 assert_never(item)
         self._check_clock()
+        self._check_silence()
         self._fire_timers()
         self._report_reading()
         self._report_unknown_release()
@@ -581,6 +587,15 @@ class DeviceRuntime:
         self._worker.rest(bool(condition))
         if not condition or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
             self._announcer.report_rest(condition, paused=bool(self._readiness.paused))
+
+    def _check_silence(self) -> None:
+        """Repeat the presence after a long silence. If the broker rejects it, the session reports the cause.
+
+        Mosquitto keeps a revoked device connected and answers its pings, but delivers nothing to it.
+        """
+        if (now := self._steady()) - self._silent_since >= _LONGEST_SILENCE:
+            self._silent_since = now
+            self._announcer.announce()
 
     def _check_clock(self) -> None:
         if self._clock.detect_jump():

@@ -77,11 +77,18 @@ class Site:
     def settings(self, text: str = '[data]\npath = "data.npz"\n[run]\nlog_level = "debug"') -> Path:
         return write_settings(self.directory, self.device, self.broker.config("d-1"), text)
 
-    def thread(self, *, text: str | None = None, trainer: AnyTrainer | None = None) -> Callable[[], None]:
+    def thread(
+        self, *, text: str | None = None, trainer: AnyTrainer | None = None, **clocks: Any
+    ) -> Callable[[], None]:
         """Run the device in a thread of this process; returns what stops it."""
         settings = config.load(self.settings() if text is None else self.settings(text))
         runtime = DeviceRuntime(
-            settings, self.device, DeviceStore(settings.state), trainer or make_trainer(settings), software="test"
+            settings,
+            self.device,
+            DeviceStore(settings.state),
+            trainer or make_trainer(settings),
+            software="test",
+            **clocks,
         )
         self.runtime = runtime
         failures: list[BaseException] = []
