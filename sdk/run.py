@@ -362,6 +362,7 @@ class Run:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
 
         For a forecaster, or with ``standardize``, the result is a new model around it that takes raw values.
+        A detector that uses each machine's own statistics takes standardized values.
 
         Raises:
             ConfigError: The Keras model does not match the trained model.

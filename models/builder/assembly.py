@@ -6,6 +6,7 @@ LiteRT's schema is imported by the functions, not by the module, because that ta
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -16,9 +17,19 @@ from numpy.typing import NDArray
 from fleetfed.models.builder.samples import as_examples, distance
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.card import BASE_SIGNATURES, SIGNATURES, Features, Input, ModelCard, Scaling, file_fields
+from fleetfed.shared.model.card import (
+    BASE_SIGNATURES,
+    SIGNATURES,
+    Features,
+    Input,
+    ModelCard,
+    Scaling,
+    Task,
+    file_fields,
+)
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import FLOAT32, write_weights
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
 
@@ -108,6 +119,19 @@ def scaled_on_device(built: BuiltModel) -> BuiltModel:
         if model.infer(_random_examples(card)).min() >= 0:
             raise ConfigError(f"{cannot}: it cannot return negative values. Remove the activation of its last layer")
     return replace(built, card=replace(card, inputs=(replace(first, scaling=Scaling.DEVICE),)))
+
+
+def with_default_scaling(built: BuiltModel) -> BuiltModel:
+    """Apply `scaled_on_device` to an untrained autoencoder of rows or windows. Return any other model as it is.
+
+    A trained model expects the values that it has always had.
+    """
+    card = built.card
+    is_unscaled = card.inputs[0].scaling is Scaling.NONE and len(card.inputs[0].shape) <= 2
+    if card.task is Task.RECONSTRUCTION and is_unscaled and is_untrained(built.data, card):
+        with suppress(ConfigError):
+            return scaled_on_device(built)
+    return built
 
 
 def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...]) -> ModelCard:

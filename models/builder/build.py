@@ -26,6 +26,7 @@ from fleetfed.models.builder.assembly import (
     check_options,
     describe_input,
     with_base,
+    with_default_scaling,
 )
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
@@ -96,7 +97,7 @@ def build(
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
-            scales a regression's output back.
+            scales a regression's output back. Without them, `with_default_scaling` applies if ``y`` is given.
         tell: called with each note of `check`, and at the start of each stage that may take minutes.
 
     Raises:
@@ -157,7 +158,8 @@ def build(
         )
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
-    return replace(assemble(data, card, flat, frozen), notes=notes)
+    built = replace(assemble(data, card, flat, frozen), notes=notes)
+    return with_default_scaling(built) if y is not None and standardize is None else built
 
 
 def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:

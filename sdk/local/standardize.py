@@ -21,6 +21,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.metric import Metric
 
 _SMALL: Final = 0.01
@@ -32,8 +33,10 @@ def needed(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> S
     """Return the devices' federated statistics if the model needs standardization, else None.
 
     The moments of the input or the targets are empty if these need none. If the model's ``file`` has already learned
-    the raw targets, it keeps them.
+    the raw targets, it keeps them. A trained autoencoder keeps its raw inputs.
     """
+    if file and card.is_detector and not is_untrained(file, card):
+        return None
     nothing = np.empty(0)
     inputs = _of_inputs(card, devices)
     targets = _of_targets(card, devices)
@@ -82,7 +85,7 @@ def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
 def describe(card: ModelCard) -> str:
     """Say what a model from `build` does with the statistics."""
     if card.scales_on_device:
-        return "The inputs are far from 1, so each device standardizes them with its own statistics"
+        return "Each device standardizes the inputs with its own statistics"
     if card.output.forecasts:
         return "The model predicts the change from the last row, scaled with the devices' statistics"
     if card.inputs[0].std:

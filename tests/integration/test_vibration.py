@@ -30,7 +30,7 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
         output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
-    assert "each device standardizes them" in output
+    assert "Each device standardizes the inputs" in output
     assert "Warning" not in output
     assert re.search(r"Error [\d.]+ after 20 rounds", output)
     assert not list(tmp_path.glob("fleet/coordinator/**/*.npz"))

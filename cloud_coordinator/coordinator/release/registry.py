@@ -13,10 +13,10 @@ from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, Release
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
-from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.envelope import MessageKind

@@ -17,7 +17,6 @@ from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Sto
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, SumReader, take_step
-from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
@@ -34,6 +33,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.system.blobstore import BlobStore

@@ -7,6 +7,7 @@ import pytest
 
 import fleetfed
 from fleetfed.device import Examples
+from fleetfed.models import keras_source
 from fleetfed.models.export.compare import Comparison, predict
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.integer import make_integer_file
@@ -89,6 +90,29 @@ def test_standardized_autoencoder_detects_a_fault_in_a_quiet_feature(tmp_path):
     comparison = Comparison(tmp_path, run.card)
     rounded = comparison.score(make_integer_file(run.model, run.card, comparison.x), standardized=True)
     assert rounded.value == pytest.approx(np.abs(run.predict(normal) - normal).mean(), rel=0.3)
+
+
+def test_plain_autoencoder_detects_faults_of_unequal_machines_by_default(tmp_path):
+    import keras
+
+    rng = np.random.default_rng(0)
+    standard = rng.normal(size=(3, 400, 5, 2)).repeat(2, axis=3) + rng.normal(0, 0.05, (3, 400, 5, 4))
+    devices = [((x + 15) * (100, 100, 0.01, 0.01) * 4**at).astype(np.float32) for at, x in enumerate(standard)]
+    keras.utils.set_random_seed(0)
+    model = compiled(lambda k: [k.Dense(2), k.Dense(4)], shape=(5, 4))
+    model.compile(keras.optimizers.Adam(0.02), "mse")
+    run = fleetfed.simulate(model, devices, rounds=10)
+    normal = devices[0]
+    assert run.anomaly(np.add(normal, (0, 0, 0, 0.01)), normal=normal).is_anomaly.mean() > 0.95
+    assert run.anomaly(normal, normal=normal).is_anomaly.mean() < 0.05
+
+    # The commands `simulate`, `quickstart` and `init` all run `model build` like this.
+    model.save(tmp_path / "net.keras")
+    assert keras_source.build(str(tmp_path / "net.keras"), y=np.empty((4, 0))).card.inputs == run.card.inputs
+    assert not fleetfed.build(tmp_path / "net.keras").card.scales_on_device
+    assert not fleetfed.build(model, y=normal + 1).card.scales_on_device
+    model.train_on_batch(normal, normal)
+    assert not fleetfed.simulate(model, devices, rounds=1).card.scales_on_device
 
 
 def check_all_forms(tmp_path, run, model, x, *, net, std, center):

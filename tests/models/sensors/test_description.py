@@ -10,12 +10,12 @@ import pytest
 from fleetfed_testing.pumps import CHANNELS, WINDOW, describe, model, rows, windows_of, write_log
 
 import fleetfed
-from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.sensors import description
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.untrained import is_untrained
 
 SIZES = (20, 30, 75, 120, 200)
 

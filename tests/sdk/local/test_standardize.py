@@ -9,10 +9,12 @@ import pytest
 from fleetfed_testing.deployed import imported, perceptron
 
 from fleetfed.models import zoo
+from fleetfed.models.builder.assembly import BuiltModel, with_default_scaling
 from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local.standardize import needed
 from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.model.table import write_weights
+from tests.integration.test_tasks import model
 
 
 @pytest.mark.parametrize(
@@ -43,3 +45,13 @@ def test_large_targets_are_scaled_unless_the_model_has_learned_them(mean, is_tra
     devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2
     found = needed(built.card, devices, bytes(file))
     assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_autoencoder_keeps_raw_values_only_if_it_is_trained(is_trained):
+    file, card = bytearray(model("autoencoder").file), model("autoencoder").card
+    if is_trained:
+        write_weights(file, card.table, np.random.default_rng(0).standard_normal(card.parameters, np.float32))
+    devices = [Examples(np.full((8, 6), 230, np.float32), np.empty((8, 0)))] * 2
+    assert (needed(card, devices, bytes(file)) is None) == is_trained
+    assert with_default_scaling(BuiltModel(data=bytes(file), card=card)).card.scales_on_device != is_trained

@@ -13,11 +13,11 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
 
-from fleetfed.cloud_coordinator.coordinator.training.untrained import is_untrained
 from fleetfed.models import zoo
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
