@@ -29,7 +29,7 @@ from fleetfed.shared.system.files import write_atomic
 @click.option(
     "--all-interfaces", is_flag=True, help="For a container whose port is published on 127.0.0.1. There is no TLS."
 )
-@click.option("--read-only", is_flag=True, help="Hide the controls and reject commands.")
+@click.option("--read-only", is_flag=True, help="Hide the controls and device names, and reject commands.")
 @click.option("--open", "open_", is_flag=True, help="Open the dashboard in a browser.")
 @click.option(
     "--save",
@@ -62,7 +62,7 @@ async def _run(
         if save is not None:
             view = await Feed(client).look()
             write_atomic(save, page.saved_copy(view, now=unix_ms()).encode())
-            print(f"Saved a snapshot of the dashboard to {save}. It contains device and site names.", flush=True)
+            print(f"Saved a snapshot of the dashboard to {save}. It contains device IDs and site names.", flush=True)
             return
         named = "" if config == find_operator_file() else str(config)
         host = "0.0.0.0" if all_interfaces else HOST  # noqa: S104 - on request

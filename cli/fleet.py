@@ -3,38 +3,45 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options, operator_config
+from fleetfed.cli.names import delete_name, names_to_show, to_member_id
 from fleetfed.cli.options import key_directory_option
+from fleetfed.sdk.client.names import search_names
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
+from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.replies import DeviceRow, GatewayDetails, Withdrawal, Withdrawals
-from fleetfed.shared.control.tables import to_table
+from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
+from fleetfed.shared.trust.device_names import with_name
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.messages import MemberState
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 
-_FIRST = ("id", "kind", "state", "since")
+_FIRST = ("id", "name", "kind", "state", "since")
 
 
 @click.group(
     epilog=output.example("fleetfed fleet list", "fleetfed fleet show g-north", "fleetfed fleet unquarantine d-07")
 )
 def fleet() -> None:
-    """Inspect gateways and devices, and exclude devices."""
+    """Inspect gateways and devices, and exclude devices.
+
+    Specify a device by its ID or by its name.
+    """
 
 
 @fleet.command(name="list", epilog=output.example("fleetfed fleet list", "fleetfed fleet list --json"))
@@ -91,6 +98,13 @@ def list_(config: Path, timeout: float, as_json: bool) -> None:
     "--reason", default="", help="Show only devices that declined, were rejected or are not ready for this reason."
 )
 @click.option(
+    "--search", default="", metavar="TEXT", help="Show only devices with TEXT in their name, ID, site or labels."
+)
+@click.option(
+    "--software", default="", metavar="VERSION", help="Show only devices that last ran this FleetFed version."
+)
+@click.option("--behind", is_flag=True, help="Show only devices that have not received their release.")
+@click.option(
     "--limit",
     type=click.IntRange(1),
     default=100,
@@ -105,6 +119,9 @@ def devices(
     labels: tuple[str, ...],
     outcome: str | None,
     reason: str,
+    search: str,
+    software: str,
+    behind: bool,
     limit: int,
     config: Path,
     timeout: float,
@@ -113,17 +130,30 @@ def devices(
     """List devices with their state, last round, clock and speed.
 
     Devices with problems are listed first. The "training" column shows how long a device needs for a full round of
-    training. Stragglers send partial work when their time runs out.
+    training. Stragglers send partial work when their time runs out. The "release" column shows the released
+    version that a device last received. The device may still hold it back.
 
     The list can lag by seconds at small sites and by minutes at large ones.
     """
     wanted = parse_labels(labels)
     query = commands.ListDevices(
-        site=site, state=state or "", outcome=outcome or "", reason=reason, labels=wanted, limit=limit
+        site=site,
+        state=state or "",
+        outcome=outcome or "",
+        reason=reason,
+        labels=wanted,
+        search=search,
+        software=software,
+        behind=behind,
+        limit=limit,
     )
+    names = names_to_show(config)
+    query, warning = search_names(query, names)
+    if warning:
+        console.print_lines(warning, file=sys.stderr)
     found = connected(config, lambda client: ask_devices(client, query), timeout=timeout)
     if as_json:
-        output.print_json(found)
+        output.print_json(to_table(found) | {"devices": [_named(row, row.id, names) for row in found.devices]})
         return
     rows = found.devices
     output.table(
@@ -135,6 +165,7 @@ def devices(
             "outcome",
             "notes",
             "training>",
+            "release>",
             "labels",
             "version>",
             "heard",
@@ -142,13 +173,14 @@ def devices(
         ),
         (
             (
-                row.id,
+                with_name(row.id, names),
                 row.site,
                 row.state,
                 row.round or "-",
                 _outcome(row),
                 ", ".join(row.notes),
                 _work_time(row.work_time),
+                row.release or "-",
                 " ".join(f"{name}={value}" for name, value in row.labels.items()),
                 row.version or "-",
                 output.when(row.heard or row.since),
@@ -157,15 +189,26 @@ def devices(
             for row in rows
         ),
         empty="no device matches",
-        spare=("software", "heard", "version", "labels", "training"),
+        spare=("software", "heard", "version", "labels", "training", "release"),
     )
     if found.matched > len(rows):
         console.print_lines(
             f"Showing {len(rows)} of {found.matched} devices. Raise --limit to see more, or filter with options "
             "such as --site."
         )
+    if found.counts.software:
+        versions = [f"{name} ({count:,})" for name, count in found.counts.software.items()]
+        console.print_lines(f"software: {', '.join(versions)}")
     if found.counts.reason:
         console.print_lines(f"reasons: {aborts.tally(found.counts.reason)}")
+
+
+def _named(row: object, device: str, names: Mapping[str, str]) -> Table:
+    """Return a reply about a device as a table, with its name if it has one."""
+    table = to_table(row)
+    if device in names:
+        table["name"] = names[device]
+    return table
 
 
 def _work_time(milliseconds: int) -> str:
@@ -187,11 +230,13 @@ def _outcome(row: DeviceRow) -> str:
 @output.json_option
 def show(member: str, config: Path, timeout: float, as_json: bool) -> None:
     """Show a device, or a gateway and its devices."""
+    member = to_member_id(member, config, timeout=timeout)
     result = ask(config, commands.ShowMember(id=member), timeout=timeout)
+    names = names_to_show(config)
+    shown = _named(result, result.id, names)
     if as_json:
-        output.print_json(result)
+        output.print_json(shown)
         return
-    shown = to_table(result)
     if isinstance(result, GatewayDetails):
         del shown["members"]
         shown.pop("notes", None)
@@ -199,7 +244,10 @@ def show(member: str, config: Path, timeout: float, as_json: bool) -> None:
         if result.members:
             output.table(
                 ("id", "site", "state", "since", "software"),
-                ((each.id, each.site, each.state, output.when(each.since), each.software) for each in result.members),
+                (
+                    (with_name(each.id, names), each.site, each.state, output.when(each.since), each.software)
+                    for each in result.members
+                ),
             )
         return
     if offset := result.clock_offset:
@@ -221,6 +269,7 @@ def quarantine(device: str | None, reason: str, config: Path, timeout: float, as
     outliers are quarantined automatically (see [rounds.quarantine]).
     """
     if device is not None:
+        device = to_member_id(device, config, timeout=timeout)
         result = ask(
             config,
             commands.QuarantineDevice(id=device, reason=reason or commands.QuarantineDevice.reason),
@@ -240,12 +289,16 @@ def quarantine(device: str | None, reason: str, config: Path, timeout: float, as
             output.warn_below_cohort(result.below_cohort)
         return
     rows = ask(config, commands.ListGateways(), timeout=timeout).quarantined
+    names = names_to_show(config) if rows else {}
     if as_json:
-        output.print_json({"quarantined": rows})
+        output.print_json({"quarantined": [_named(row, row.device, names) for row in rows]})
         return
     output.table(
         ("device", "since", "round>", "by", "reason"),
-        ((row.device, output.when(row.since), row.round, row.by or "the coordinator", row.reason) for row in rows),
+        (
+            (with_name(row.device, names), output.when(row.since), row.round, row.by or "the coordinator", row.reason)
+            for row in rows
+        ),
         empty="no device is quarantined",
     )
 
@@ -259,6 +312,7 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 
     The device can participate again in the next round.
     """
+    device = to_member_id(device, config, timeout=timeout)
     result = ask(config, commands.UnquarantineDevice(id=device), timeout=timeout)
     if as_json:
         output.print_json(result)
@@ -273,15 +327,23 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 @control_options
 @output.json_option
 def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, timeout: float, as_json: bool) -> int:
-    """Delete DEVICE's record, and name the last model version without its updates.
+    """Delete DEVICE's record and name, and show the last model version without its updates.
 
     The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory. No
     round may be open.
     """
     from fleetfed.cli.members import revoke_members
 
+    device = to_member_id(device, config, timeout=timeout)
     keyring = _issuer(device, directory, config) if revoke else None
-    result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
+    try:
+        result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
+    except RejectedError as error:
+        # The hub may have been down the first time.
+        if error.label == "already_withdrawn":
+            delete_name(device, config)
+        raise
+    is_name_deleted = delete_name(device, config)
     if not as_json:
         _show_withdrawals(result, operator_config(config).task)
         if revoke is None and sys.stdin.isatty():
@@ -305,7 +367,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
             f"  fleetfed revoke {device} --config {config}",
             f"  {unquarantine}",
         )
-    return code
+    return code if is_name_deleted else exits.FAILED
 
 
 def _issuer(device: str, directory: Path, config: Path) -> Keyring:

@@ -13,6 +13,7 @@ import click
 from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_trust import print_missing
+from fleetfed.cli.names import names_to_show, to_ids
 from fleetfed.cli.options import key_directory_option, operator_of_fleet, operator_option
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
@@ -47,8 +48,12 @@ def members(site: str | None, owner: str | None, operator: Path | None, director
     keyring = find_keyring(directory, operator)
     rows: list[dict[str, Any]] = [asdict(each) for each in keyring.members] if keyring else []
     if hub := Hub.find(operator_of_fleet(operator, keyring.fleet) if keyring else operator):
-        for each in hub.ask(ListEnrollments()).devices:
+        enrolled = hub.ask(ListEnrollments()).devices
+        names = names_to_show(operator) if operator and enrolled else {}
+        for each in enrolled:
             rows.append(asdict(each) | {"role": "device", "invitation": label_of(each.serial // SERIALS)})
+            if each.id in names:
+                rows[-1]["name"] = names[each.id]
     rows = [row for row in rows if site in (None, row["site"]) and owner in (None, row["owner"])]
     if as_json:
         output.print_json({"members": rows})
@@ -56,9 +61,18 @@ def members(site: str | None, owner: str | None, operator: Path | None, director
     if keyring is None:
         click.echo("Without the key directory, only enrolled devices are listed.", err=True)
     output.table(
-        ("id", "role", "site", "owner", "invitation", "valid until", "state"),
+        ("id", "name", "role", "site", "owner", "invitation", "valid until", "state"),
         (
-            (r["id"], r["role"], r["site"], r["owner"], r.get("invitation", ""), output.when(r["not_after"]), _state(r))
+            (
+                r["id"],
+                r.get("name", ""),
+                r["role"],
+                r["site"],
+                r["owner"],
+                r.get("invitation", ""),
+                output.when(r["not_after"]),
+                _state(r),
+            )
             for r in rows
         ),
         empty="no members",
@@ -73,7 +87,7 @@ def _state(row: dict[str, Any]) -> str:
 
 
 @click.command(epilog=output.example("fleetfed move d-07 --site south"))
-@click.argument("names", nargs=-1, required=True, metavar="ID...")
+@click.argument("names", nargs=-1, required=True, metavar="ID|NAME...")
 @click.option("--site", required=True, help="The new site.")
 @config_option
 @key_directory_option
@@ -86,6 +100,7 @@ def move(names: tuple[str, ...], site: str, config: Path, directory: Path, as_js
     """
     hub = Hub(config)
     keyring = require_keyring(directory, hub, "moving a device")
+    names = _to_ids(names, config, keyring)
     admissions.move(keyring, hub.admitted(keyring, names), site, now=unix_ms(), active=fetch_list(config))
     # The hub comes first, because a device asks it for a new certificate as soon as the old one is revoked.
     problem = _update_hub(hub, keyring)
@@ -103,7 +118,7 @@ def move(names: tuple[str, ...], site: str, config: Path, directory: Path, as_js
         "fleetfed revoke d-07", "fleetfed revoke g-north alice", "fleetfed revoke i-5e884898eb --with-devices"
     )
 )
-@click.argument("names", nargs=-1, metavar="[ID|SERIAL|INVITATION]...")
+@click.argument("names", nargs=-1, metavar="[ID|NAME|SERIAL|INVITATION]...")
 @click.option("--with-devices", is_flag=True, help="Also revoke every device that has used these invitations.")
 @click.option("--unlisted", is_flag=True, help="Revoke devices by ID, even if the hub is down or does not list them.")
 @click.option("--undo", is_flag=True, help="End the lockout and the quarantine of devices that are not revoked.")
@@ -132,6 +147,8 @@ def revoke(
     if with_devices and not any(map(number_of, names)):
         raise click.UsageError("--with-devices needs the label of an invitation; see `fleetfed invite list`")
     keyring = None if undo else find_keyring(directory, operator)
+    if not unlisted:
+        names = _to_ids(names, operator, keyring)
     if keyring is not None:
         result = revoke_members(keyring, names, operator, with_devices=with_devices, unlisted=unlisted)
     elif with_devices or unlisted or operator is None or not _are_enrolled(names):
@@ -145,6 +162,13 @@ def revoke(
     else:
         result.show()
     return result.exit_code
+
+
+def _to_ids(names: Sequence[str], operator: Path | None, keyring: Keyring | None) -> tuple[str, ...]:
+    """Replace the names of devices by their IDs. The IDs in the key directory win."""
+    if keyring is None:
+        return to_ids(names, operator)
+    return to_ids(names, operator, known={each.id for each in keyring.members})
 
 
 def _are_enrolled(names: Sequence[str]) -> bool:

@@ -8,10 +8,12 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, control_options
+from fleetfed.cli.names import names_to_show
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
 from fleetfed.shared.system import console
+from fleetfed.shared.trust.device_names import with_name
 
 
 @click.group(epilog=output.example("fleetfed release list", "fleetfed release rollback --reason 'door sensors fail'"))
@@ -28,8 +30,14 @@ def release() -> None:
 @control_options
 @output.json_option
 def list_(config: Path, timeout: float, as_json: bool) -> None:
-    """List the releases, latest first, and how many devices hold each one back."""
-    _show(ask(config, commands.ListReleases(), timeout=timeout), as_json)
+    """List the releases, latest first, and how far each has come.
+
+    A device may hold back a release that it has received. By default, it does not report that.
+    """
+    result = ask(config, commands.ListReleases(), timeout=timeout)
+    _show(result, as_json)
+    if not as_json:
+        _show_behind(result, config)
 
 
 @release.command(
@@ -121,8 +129,28 @@ def _show(result: ReleaseList, as_json: bool) -> None:
         empty="no version has been released yet",
         spare=("since", "for"),
     )
+    for row in result.releases:
+        if row.rollout is not None:
+            print(f"Version {row.version}: received by {row.rollout.received:,} of {row.rollout.devices:,} devices.")
+    if any(row.rollout and row.rollout.truncated for row in result.releases):
+        print("A gateway has more devices than it can list. Those are not counted.")
     if result.held:
         console.print_lines("Automatic releases are paused. Resume them with `fleetfed release hold --off`.")
+
+
+def _show_behind(result: ReleaseList, config: Path) -> None:
+    """Print the first devices that have not received their release."""
+    rollouts = [(row.version, row.rollout) for row in result.releases if row.rollout is not None]
+    names = names_to_show(config) if any(rollout.behind for _, rollout in rollouts) else {}
+    for version, rollout in rollouts:
+        if rollout.behind:
+            print(f"Version {version} has not reached:")
+            console.print_lines(*(f"  {with_name(device, names)}" for device in rollout.behind))
+        unlisted = rollout.devices - rollout.received - len(rollout.behind)
+        if unlisted:
+            print(f"  and {unlisted:,} more. See `fleetfed fleet devices --behind`.")
+    if rollouts:
+        print("A device may hold back a release that it has received. By default, that stays private.")
 
 
 def _comparison(scores: ComparisonRow | None) -> str:

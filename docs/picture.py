@@ -53,7 +53,7 @@ async def take(directory: Path) -> None:
                 end = await page.locator("#rounds").bounding_box()
                 assert end is not None
                 clip = {"x": 0, "y": 0, "width": SIZE["width"], "height": end["y"] + end["height"] + 14}
-                await page.screenshot(path=PICTURE, clip=clip)
+                await page.screenshot(path=PICTURE, clip=clip, full_page=True)
                 await browser.close()
     finally:
         os.kill(hanging, signal.SIGCONT)

@@ -334,6 +334,8 @@ def _report(options: argparse.Namespace, outcomes: _Outcomes, note: str = "", *,
         if warning:
             warnings.append(f"warning: {title}: {warning}")
         row = {"service": service.name, "id": name, "directory": str(service.directory)}
+        if record and record.name:
+            row["name"] = record.name
         problem = outcome.failure or outcome.problem_of(Check.HEALTH)
         rows.append(row | {"problem": problem, "warning": warning, "checks": outcome.checks})
     if options.json:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -68,6 +69,7 @@ class DeviceJoin:
         if not has_identity or (self._options.replace and not is_repeated):
             if not self._enroll():
                 return None
+            self._print_name()
             return self._record(invited)
         if record is None:
             self._check_leftover()
@@ -84,6 +86,11 @@ class DeviceJoin:
             )
         return record
 
+    def _print_name(self) -> None:
+        name = EnrollmentConfig.load(self._settings.identity).name
+        line = f"Operators see this device as {name}." if name else "This device's name is withheld from operators."
+        console.print_lines(line, file=sys.stderr)
+
     def _is_other_board(self, record: JoinRecord) -> bool:
         # A name that was given with --hardware cannot be detected again.
         is_comparable = self._options.hardware or not EnrollmentConfig.load(self._settings.identity).hardware
@@ -92,8 +99,16 @@ class DeviceJoin:
     def _enroll(self) -> bool:
         """Return whether the identity is complete."""
         options = self._options
+        name = ""
+        if self._settings.share_name:
+            name = options.hardware or socket.gethostname()
         device = InvitedDevice(
-            self._settings.identity, self._invitation, hardware=options.hardware, seal=options.tpm, check=self._anchor
+            self._settings.identity,
+            self._invitation,
+            hardware=options.hardware,
+            name=name,
+            seal=options.tpm,
+            check=self._anchor,
         )
         if options.request:
             write_atomic(options.request, device.request(), mode=0o600)
@@ -129,6 +144,7 @@ class DeviceJoin:
             anchor=self._anchor(directory),
             id=Identity.load(directory).certificate.id,
             settings=invited,
+            name=EnrollmentConfig.load(directory).name,
         )
         is_sealed = self._options.tpm or TOKEN_MARK in self._invitation.token
         return replace(record, hardware=self._board, token=self._token, tpm=is_sealed)

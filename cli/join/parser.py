@@ -58,6 +58,13 @@ def make_parser() -> argparse.ArgumentParser:
     add("--first-boot", action="store_true", help="prepare a disk image: each copy joins when it boots")
     add("--replace", action="store_true", help="get a new identity, after a revocation or on a copied disk")
     add("--hardware", default="", metavar="NAME", help="unique name of this board (default: from its serial number)")
+    add(
+        "--no-name",
+        action="append_const",
+        dest="set",
+        const="device.share_name=false",
+        help="do not show operators this board's name (--hardware, or else the host name)",
+    )
     add("--tpm", action="store_true", help="seal the signing key to this machine's TPM 2.0")
     add("--request", type=Path, metavar="FILE", help="without access to the hub: write the request to this file")
     add("--response", type=Path, metavar="FILE", help="read the output of `fleetfed enroller sign` from this file")

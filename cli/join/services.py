@@ -8,7 +8,7 @@ import pkgutil
 import sys
 import tomllib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import extras, health
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.wire.codec import written_fields
+from fleetfed.shared.wire.codec import SPARSE, written_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +74,7 @@ class JoinRecord:
         anchor: The authority and the roots that a later invitation must come from.
         id, site, serial, settings: As in `ServiceFiles`.
         hardware: The board on which a device enrolled.
+        name: The name that a device enrolled with; empty if it was withheld.
         token: The hash of the invitation's secret: a device's token, or another member's signing key.
         tpm: Whether a device's key is sealed to the TPM.
         standby: Whether a coordinator waits until no other one runs.
@@ -90,6 +91,7 @@ class JoinRecord:
     token: str = ""
     tpm: bool = False
     standby: bool = False
+    name: str = field(default="", metadata=SPARSE)
 
     @classmethod
     def from_json(cls, text: str) -> JoinRecord:

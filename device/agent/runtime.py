@@ -552,6 +552,8 @@ class DeviceRuntime:
     def _update_applications(self) -> None:
         reuse = self._disclosure.allowed is Disclosure.CONTENT
         self._on_model(self._applications.update(self._clock(), reuse=reuse))
+        # This does not wait for the release's check, whose duration depends on the device's examples.
+        self._presence.release = self._store.received_release
 
     def _on_release_state(self, release: ReleaseState) -> None:
         """Report which version applications use, and why it is not the latest."""

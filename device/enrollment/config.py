@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from fleetfed.shared import toml_text
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.wire.codec import SPARSE
 
 CONFIG_FILE: Final = "enroll.toml"
 
@@ -21,10 +22,12 @@ class EnrollmentConfig:
     Attributes:
         url: URL of the enrollment service; empty if requests and answers are carried as files.
         hardware: name of the hardware; empty for the result of `hardware_name`.
+        name: the name that the device enrolled with, from which a new hub learns it; empty if it was withheld.
     """
 
     url: str = ""
     hardware: str = ""
+    name: str = field(default="", metadata=SPARSE)
 
     @classmethod
     def load(cls, directory: Path) -> EnrollmentConfig:
@@ -40,9 +43,11 @@ class EnrollmentConfig:
             return cls()
         except (OSError, tomllib.TOMLDecodeError) as error:
             raise ConfigError(f"{path}: {error}") from error
-        return cls(url=str(table.get("url", "")), hardware=str(table.get("hardware", "")))
+        return cls(
+            url=str(table.get("url", "")), hardware=str(table.get("hardware", "")), name=str(table.get("name", ""))
+        )
 
     def save(self, directory: Path) -> None:
         """Write the file into an identity directory."""
-        text = toml_text.dumps({"url": self.url, "hardware": self.hardware})
+        text = toml_text.dumps({"url": self.url, "hardware": self.hardware, "name": self.name})
         write_atomic(directory / CONFIG_FILE, text.encode())

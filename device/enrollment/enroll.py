@@ -37,6 +37,7 @@ from fleetfed.shared.node.hub_client import TIMEOUT, HubClient, hub_address
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates, x509
 from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.device_names import safe_name
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
 from fleetfed.shared.trust.identity import FLEET_FILE, KEY_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin
@@ -86,7 +87,8 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
     if seal or tpm.TOKEN_MARK in token:
         key, _ = _keys(directory)
         key.sealed().save(directory / KEY_FILE)
-    if kept is not None and (kept.invitation, kept.hardware) == (invitation.public, hardware):
+    withholds_now = kept is not None and kept.name and not config.name
+    if kept is not None and (kept.invitation, kept.hardware) == (invitation.public, hardware) and not withholds_now:
         # The answer to this request was lost; the same bytes get the same answer.
         return (directory / PENDING).read_bytes()
     key, tls_seed = _keys(directory)
@@ -98,6 +100,7 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
             invitation=invitation.public,
             endorsement=admission.endorse(invitation, key.public),
             nonce=os.urandom(16),
+            name=config.name,
             issued_at=now,
         ),
         key,
@@ -120,7 +123,8 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
             f"the identity in {directory} was issued directly by the authority, not through enrollment. Renew it "
             "with `fleetfed keys extend`"
         )
-    hardware = EnrollmentConfig.load(directory).hardware or hardware_name(directory.parent)
+    config = EnrollmentConfig.load(directory)
+    hardware = config.hardware or hardware_name(directory.parent)
     _, tls_seed = _keys(directory)
     request = REQUEST.close(
         EnrollRequest(
@@ -130,6 +134,7 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
             tls_request=csr.request(tls_seed, certificate.id),
             certificate=identity.encoded_certificate,
             nonce=os.urandom(16),
+            name=safe_name(config.name),
             issued_at=now,
         ),
         identity.key,

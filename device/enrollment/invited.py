@@ -14,6 +14,7 @@ from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.node.hub_client import fetch_ca
 from fleetfed.shared.system.files import DISK, write_atomic
+from fleetfed.shared.trust.device_names import safe_name
 from fleetfed.shared.trust.identity import FLEET_FILE, TLS_DIRECTORY
 from fleetfed.shared.trust.invitation import Invitation
 from fleetfed.shared.wire.enrollment import Purpose
@@ -26,6 +27,7 @@ class InvitedDevice:
         identity: The identity directory. An existing one is replaced.
         invitation: A device's invitation.
         hardware: The name of the board; empty to detect it.
+        name: The name that operators see; empty to withhold it.
         seal: Whether to seal the signing key to the TPM.
         check: Gets the directory of the complete identity, and raises `ConfigError` if it must not be used.
     """
@@ -36,13 +38,14 @@ class InvitedDevice:
         invitation: Invitation,
         *,
         hardware: str = "",
+        name: str = "",
         seal: bool = False,
         check: Callable[[Path], object] | None = None,
     ) -> None:
         self._identity, self._staged = identity, identity.with_name(f"{identity.name}.new")
         self._invitation, self._seal = invitation, seal
         self._check = check
-        self._config = EnrollmentConfig(url=invitation.hub, hardware=hardware)
+        self._config = EnrollmentConfig(url=invitation.hub, hardware=hardware, name=safe_name(name))
 
     def enroll(self, via: ProxyConfig | None = None) -> None:
         """Get the identity from the hub.

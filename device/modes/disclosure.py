@@ -48,7 +48,7 @@ def _classify(participation: str, amount: str = "", content: str = "") -> dict[s
 FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
     Presence: _classify(
         "state since software clock_offset problem failure failure_round transfer transfer_percent labels "
-        "session connection serial until node_serial on_demand tasks format too_old",
+        "session connection serial until node_serial on_demand tasks format too_old release",
         amount="work_time skipped",
         content="held_back unusable",
     ),

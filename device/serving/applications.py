@@ -12,7 +12,7 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.selection import is_for
+from fleetfed.shared.wire.selection import release_for
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,11 @@ class Choice:
     card: ModelCard | None
     path: Path
     release: Release
+
+
+def model_of(release: Release) -> HeldModel:
+    """Return a release's model, as the store names it."""
+    return HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
 
 
 def choose(
@@ -52,12 +57,12 @@ def choose(
         reuse: whether earlier releases in the directory may save a download. Which are there depends on the device's
             examples, so a download would show that it held a version back.
     """
-    release = next((each for each in releases if is_for(each, device, site=site, labels=labels)), None)
+    release = release_for(releases, device, site=site, labels=labels)
     if release is None or not store.models:
         return None
-    model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
+    model = model_of(release)
     path, current = store.model_path(model), directory.current()
-    is_here = path.exists() and store.has_card(model.card)
+    is_here = store.has_files(model)
     # A replayed manifest names an older decision.
     if (reuse or is_here) and directory.decided() > release.decided:
         return None

@@ -8,10 +8,11 @@ from typing import Final
 
 from fleetfed.device.incoming.sync import ModelSync
 from fleetfed.device.round.events import ModelInstalled
-from fleetfed.device.serving.applications import Choice, choose
+from fleetfed.device.serving.applications import Choice, choose, model_of
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.worker import TrainingWorker
+from fleetfed.shared.wire.selection import release_for
 
 FIRST_PAUSE = 10_000
 """Milliseconds until a holdback or a provisional anomaly threshold is checked again. The pause doubles each time."""
@@ -45,6 +46,7 @@ class ApplicationUpdater:
         self._releases = releases
         self._worker = worker
         self._choose = partial(choose, device=device, site=site, labels=labels)
+        self._release_for = partial(release_for, device=device, site=site, labels=labels)
         self._scheduled: Choice | None = None
         self._retry_at, self._pause = 0, FIRST_PAUSE
 
@@ -64,6 +66,8 @@ class ApplicationUpdater:
             reuse: The same as for `choose`.
         """
         self._retry_at, self._pause = now + self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        if not reuse:
+            self._keep_received()
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)
         self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
         if choice is None:
@@ -75,6 +79,8 @@ class ApplicationUpdater:
             return self._sync.fetch_release(choice.release, now)
         if choice.path == self._store.model_path(choice.model):
             self._store.keep_release(choice.model)
+        else:
+            self._store.record_received(choice.model.version)
         if choice == self._scheduled and self._releases.is_settled:
             return None
         if choice != self._scheduled:
@@ -84,3 +90,13 @@ class ApplicationUpdater:
             partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)
         )
         return None
+
+    def _keep_received(self) -> None:
+        """Record the manifest's release as received, if its file is in the store.
+
+        The device reports this, so it must not depend on `choose`. That ignores a release which is older than the one
+        in use, and a replayed manifest would thus reveal a holdback.
+        """
+        release = self._release_for(self._sync.releases)
+        if release is not None and self._store.has_files(model_of(release)):
+            self._store.keep_release(model_of(release))

@@ -82,6 +82,7 @@ class _Record:
     outcomes: Annotated[tuple[Answer, ...], Length(0, _KEPT_OUTCOMES)] = ()
     spent: Count = 0
     floors: Annotated[dict[str, Count], Length(0, _MOST_FLOORS)] = field(default_factory=dict)
+    received: Count = field(default=0, metadata=codec.SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,8 +283,22 @@ class DeviceStore:
 
     def keep_release(self, model: HeldModel) -> None:
         """Keep the file of a release until the next one, so that a version that is held back is not fetched again."""
-        if model != self._record.release:
-            self._write_record(replace(self._record, release=model))
+        if model != self._record.release or model.version != self._record.received:
+            self._write_record(replace(self._record, release=model, received=model.version))
+
+    @property
+    def received_release(self) -> int:
+        """The released version that last arrived, whether or not it passed the device's check; 0 for none."""
+        return self._record.received
+
+    def record_received(self, version: int) -> None:
+        """Set `received_release` for a release whose file is outside this store."""
+        if version != self._record.received:
+            self._write_record(replace(self._record, received=version))
+
+    def has_files(self, model: HeldModel) -> bool:
+        """Return whether a model's file and its card are on disk."""
+        return self.model_path(model).exists() and self.has_card(model.card)
 
     def has_card(self, card: bytes) -> bool:
         """Return whether the model card with this digest is on disk."""

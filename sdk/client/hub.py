@@ -12,7 +12,7 @@ from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
-from fleetfed.shared.node.hub_client import HubClient
+from fleetfed.shared.node.hub_client import TIMEOUT, HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.admission import AdmittedDevice
@@ -21,6 +21,10 @@ from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, Import
 
 class Hub:
     """The hub that an ``operator.toml`` names.
+
+    Args:
+        operator: The file, or its content.
+        timeout: Seconds for each network operation.
 
     Attributes:
         url: Its URL.
@@ -31,14 +35,14 @@ class Hub:
         ConfigError: The file or the identity is invalid, or the file names no hub.
     """
 
-    def __init__(self, operator: Path) -> None:
-        config = OperatorConfig.load(operator)
+    def __init__(self, operator: Path | OperatorConfig, *, timeout: float = TIMEOUT) -> None:
+        config = operator if isinstance(operator, OperatorConfig) else OperatorConfig.load(operator)
         if not config.hub:
             raise ConfigError(f"{operator} has no `hub` setting. Add a hub to the fleet with `fleetfed invite hub`")
         tls = config.identity / TLS_DIRECTORY
         context = client_context(TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem"))
         self.url, self.identity, self.ca = config.hub, config.load_identity(), (tls / "ca.pem").read_bytes()
-        self._client = HubClient(config.hub, context, config.broker)
+        self._client = HubClient(config.hub, context, config.broker, timeout)
 
     @classmethod
     def find(cls, operator: Path | None) -> Hub | None:

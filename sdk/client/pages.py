@@ -47,12 +47,12 @@ async def ask_devices(client: ControlClient, query: commands.ListDevices) -> Dev
     return found
 
 
-async def ask_gateways(client: ControlClient) -> GatewayPage:
-    """Return all gateways as one page."""
-    found = await client.ask(commands.ListGateways())
+async def ask_gateways(client: ControlClient, *, with_status: bool = False) -> GatewayPage:
+    """Return all gateways as one page, optionally with the status at the time of the first page."""
+    found = await client.ask(commands.ListGateways(with_status=with_status))
     while found.next:
         page = await client.ask(commands.ListGateways(after=found.next))
-        found = replace(page, gateways=found.gateways + page.gateways)
+        found = replace(page, gateways=found.gateways + page.gateways, status=found.status)
     return found
 
 

@@ -21,13 +21,15 @@ from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.trust.expiry import MAX_EXPIRIES, Expiry
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
-from fleetfed.shared.wire.codec import written_fields
+from fleetfed.shared.wire.codec import MUST_UNDERSTAND, written_fields
 from fleetfed.shared.wire.fields import Id
 from fleetfed.shared.wire.messages import Command, DataQuery
 from fleetfed.shared.wire.metric import Metric
 
 R = TypeVar("R")
 
+MAX_NAMED: Final = 1000
+"""Most devices that one search can find by their names."""
 _LARGEST: Final = 2**31 - 1
 Count = Annotated[int, Range(0, _LARGEST)]
 Positive = Annotated[int, Range(1, _LARGEST)]
@@ -350,11 +352,20 @@ class ListGateways(Query[replies.GatewayPage]):
     command = Command.FLEET_LIST
     after: Text = ""
     limit: Positive = 500
+    with_status: bool = field(default=False, metadata=MUST_UNDERSTAND)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ListDevices(Query[replies.DevicePage]):
-    """Return the devices that match all given filters. ``after`` is the ``next`` of the previous page."""
+    """Return the devices that match all given filters.
+
+    Attributes:
+        software: The software that a device last reported, or only its version.
+        behind: Whether to return only devices that have not received their release.
+        search: A part of a device's ID, site or ``label=value``, in any case.
+        named: Further devices that match ``search``. The coordinator does not know their names.
+        after: The ``next`` of the previous page.
+    """
 
     command = Command.FLEET_DEVICES
     site: Text = ""
@@ -362,6 +373,10 @@ class ListDevices(Query[replies.DevicePage]):
     outcome: Text = ""
     reason: Text = ""
     labels: Labels = field(default_factory=dict)
+    software: Text = field(default="", metadata=MUST_UNDERSTAND)
+    behind: bool = field(default=False, metadata=MUST_UNDERSTAND)
+    search: Text = field(default="", metadata=MUST_UNDERSTAND)
+    named: Annotated[tuple[Id, ...], Length(0, MAX_NAMED)] = field(default=(), metadata=MUST_UNDERSTAND)
     after: Text = ""
     limit: Positive = 500
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import Annotated, Any, Final
 
@@ -13,7 +13,8 @@ from fleetfed.shared import schema
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus, RunStarted, RunSummary
 from fleetfed.shared.control.tables import Reply, Table, to_table
-from fleetfed.shared.schema import Length, SchemaError
+from fleetfed.shared.schema import Length, Range, SchemaError
+from fleetfed.shared.wire.codec import MUST_UNDERSTAND
 from fleetfed.shared.wire.fields import Millis, Name
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.tasks import DEFAULT
@@ -24,7 +25,7 @@ _ID: Final = re.compile(r"[ -~]{0,64}")
 
 
 class JsonCommand(StrEnum):
-    """The commands that need no signature. They take no arguments."""
+    """The commands that need no signature."""
 
     STATUS = Command.ROUND_STATUS.value
     START = Command.ROUND_START.value
@@ -40,12 +41,18 @@ class JsonRequest:
         id: Printable ASCII, which the answer repeats. A change needs one, and is executed once per id.
         task: The task that the command is for.
         expires: The time after which a change is rejected, in unix milliseconds. 0 means never.
+        rounds: How many rounds ``round.start`` runs. By default, the coordinator's ``[rounds]`` table decides.
     """
 
     command: JsonCommand
     id: Annotated[str, Length(0, 64)] = ""
     task: Name = DEFAULT
     expires: Millis = 0
+    rounds: Annotated[int, Range(1, 1_000_000)] | None = field(default=None, metadata=MUST_UNDERSTAND)
+
+    def arguments(self) -> Table:
+        """Return the arguments of the equivalent signed command."""
+        return {} if self.rounds is None else {"rounds": self.rounds}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,6 +138,8 @@ def decode_request(table: Table) -> JsonRequest:
         raise _invalid("its id is not printable ASCII")
     if not request.id and request.command is not JsonCommand.STATUS:
         raise _invalid(f"{request.command} needs an id, so that a redelivered copy is not executed again")
+    if request.rounds is not None and request.command is not JsonCommand.START:
+        raise _invalid(f"only {JsonCommand.START} takes rounds")
     return request
 
 
@@ -152,5 +161,5 @@ def _invalid(problem: str) -> CommandError:
     return CommandError(
         "invalid",
         f'the request is invalid: {problem}. Expected {{"command": "round.start", "id": "a new string"}}, optionally '
-        f"with task and expires. The commands are {', '.join(JsonCommand)}.",
+        f"with task, expires and rounds. The commands are {', '.join(JsonCommand)}.",
     )

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from fleetfed.shared import schema
 from fleetfed.shared.control.tables import Reply, Table
 from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.messages import MemberState, ShortSite, Status
 from fleetfed.shared.wire.metric import Metric, Score
@@ -89,6 +90,7 @@ class RoundRow(Reply):
         reason, remedy: Why the round was aborted, and what an operator can do.
         declined, rejected, excluded, failed_reveals: Counts by reason.
         limits: What made the round differ from FedAvg (`Limit`).
+        changed_settings: Some settings that differ from those of the previous training round, as ``name = value``.
         purpose: The kind of the round's purpose, such as ``train``, ``evaluate`` or ``statistics``.
         evaluates: The version that an evaluation round measured.
         metrics: All other measurements. A custom evaluator chooses the names of its own.
@@ -115,6 +117,7 @@ class RoundRow(Reply):
     excluded: dict[str, int] = field(default_factory=dict)
     failed_reveals: dict[str, int] = field(default_factory=dict)
     limits: tuple[str, ...] = ()
+    changed_settings: tuple[str, ...] = field(default=(), metadata=SPARSE)
     purpose: str = "train"
     evaluates: int | None = None
     holdout_examples: int | None = None
@@ -398,12 +401,30 @@ class FilePart(Reply):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Rollout(Reply):
+    """How far a release has come.
+
+    Attributes:
+        received: The number of devices that have received it. They may still hold it back.
+        devices: The number of devices that it is for, including those that are off.
+        behind: The IDs of the first few that have not received it.
+        truncated: Whether a gateway has more devices than it can list. Those are not counted.
+    """
+
+    received: int
+    devices: int
+    behind: tuple[str, ...]
+    truncated: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReleaseRow(Reply):
     """A release.
 
     Attributes:
         fraction, labels, sites: The devices that the release is for.
         devices, held_back: For a release in use, the number of its devices, and of those that hold it back by reason.
+        rollout: For a release in use, how far it has come.
     """
 
     version: int
@@ -418,6 +439,7 @@ class ReleaseRow(Reply):
     sites: tuple[str, ...]
     devices: int | None = None
     held_back: dict[str, int] | None = None
+    rollout: Rollout | None = field(default=None, metadata=SPARSE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -465,7 +487,12 @@ class QuarantineRow(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayPage(Reply):
-    """One page of gateways, and totals of the whole fleet. ``next`` is empty on the last page."""
+    """One page of gateways, and totals of the whole fleet.
+
+    Attributes:
+        next: Empty on the last page.
+        status: On request, the status at the same moment, without its history.
+    """
 
     gateways: tuple[GatewayRow, ...]
     next: str
@@ -473,6 +500,7 @@ class GatewayPage(Reply):
     quarantined: tuple[QuarantineRow, ...]
     devices: int
     devices_ready: int
+    status: Status | None = field(default=None, metadata=SPARSE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -486,11 +514,12 @@ class DeviceRow(DeviceSummary):
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceCounts(Reply):
-    """Numbers of devices by state, by the outcome of their last round, and by reason."""
+    """Numbers of devices by state, by the outcome of their last round, by reason, and by software version."""
 
     state: dict[str, int]
     outcome: dict[str, int]
     reason: dict[str, int]
+    software: dict[str, int] = field(default_factory=dict, metadata=SPARSE)
 
 
 @dataclass(frozen=True, kw_only=True)

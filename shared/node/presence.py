@@ -29,7 +29,7 @@ class OwnPresence:
         problem: why the member takes no part at present, although it is connected; no round waits for it then.
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its latest model.
-        failure, failure_round, work_time, transfer, transfer_percent, skipped, unusable: as in `MemberStatus`.
+        failure, failure_round, work_time, transfer, transfer_percent, skipped, unusable, release: as in `MemberStatus`.
         node_serial, on_demand, tasks: as in `Presence`.
     """
 
@@ -47,6 +47,7 @@ class OwnPresence:
         self.problem = ""
         self.resting = ""
         self.held_back = ""
+        self.release = 0
         self.failure, self.failure_round = "", 0
         self.work_time = 0
         self.skipped = ""
@@ -105,6 +106,8 @@ class OwnPresence:
             clock_offset=self._clock.offset,
             problem=problem,
             held_back=self.held_back if state is not MemberState.LOST else "",
+            # A will is fixed when the connection begins, so its release could be outdated.
+            release=self.release if state is not MemberState.LOST else 0,
             failure=self.failure,
             failure_round=self.failure_round,
             skipped=self.skipped if state is not MemberState.LOST else "",

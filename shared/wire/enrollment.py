@@ -6,11 +6,12 @@ signs and opens these bodies; `docs/how-to/enrollment.md` describes the whole pr
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE, SIGNATURE_SIZE
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Millis
 from fleetfed.shared.wire.limits import KIB, MAX_ID
@@ -20,6 +21,8 @@ MAX_REQUEST: Final = 4 * KIB
 """Largest request in bytes; checked before anything is read."""
 MAX_ANSWER: Final = 256 * KIB
 TOKEN_SIZE: Final = 16
+MAX_NAME: Final = 64
+"""Characters of a device's name."""
 IMAGE_PREFIX: Final = "image:"
 """Marks a hardware name that all boards from one disk image may share."""
 
@@ -49,6 +52,7 @@ class EnrollRequest:
         certificate: the certificate to renew, from which a new hub learns the device; empty to enroll.
         nonce: random, so that no two requests are equal by accident.
         issued_at: unix milliseconds; 0 from a device without a clock.
+        name: the name by which people know the device; empty to withhold it. A hub keeps the first one.
     """
 
     purpose: Purpose
@@ -60,6 +64,7 @@ class EnrollRequest:
     certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE)] = b""
     nonce: Bytes16
     issued_at: Millis = 0
+    name: Annotated[str, Length(0, MAX_NAME)] = field(default="", metadata=SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

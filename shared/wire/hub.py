@@ -11,9 +11,10 @@ from typing import Annotated, Final, Literal
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
-from fleetfed.shared.wire.fields import Bytes32
+from fleetfed.shared.wire.fields import Bytes32, Id
 from fleetfed.shared.wire.limits import MAX_REVOKED, MIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
@@ -58,6 +59,21 @@ class FindDevices:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ListNames:
+    """Get the names of the enrolled devices."""
+
+    op: Literal["names"] = "names"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteName:
+    """Delete a device's name, if it has one."""
+
+    op: Literal["delete_name"] = "delete_name"
+    id: Id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LockOut:
     """Make the brokers and the service reject devices by ID, and cancel invitations by label."""
 
@@ -88,7 +104,17 @@ class FetchBrokerFiles:
     op: Literal["files"] = "files"
 
 
-HubOperation = InviteDevices | ListEnrollments | FindDevices | LockOut | Unlock | ImportAuthority | FetchBrokerFiles
+HubOperation = (
+    InviteDevices
+    | ListEnrollments
+    | FindDevices
+    | LockOut
+    | Unlock
+    | ImportAuthority
+    | FetchBrokerFiles
+    | ListNames
+    | DeleteName
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,9 +172,11 @@ class HubReply:
         invitations, devices: Those that the command created or listed.
         admitted: The devices that the command found.
         files: A broker's files, by name.
+        names: The names of devices, by ID.
     """
 
     invitations: tuple[InvitationRow, ...] = ()
     devices: tuple[EnrolledRow, ...] = ()
     admitted: tuple[AdmittedDevice, ...] = ()
     files: dict[str, bytes] = field(default_factory=dict)
+    names: dict[Id, str] = field(default_factory=dict, metadata=SPARSE)

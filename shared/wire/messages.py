@@ -709,6 +709,7 @@ class MemberStatus:
         skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
         unusable: the number of unusable examples; 0 if the policy withholds it.
         too_old: a field that the member must understand and does not; empty for none.
+        release: the released version that a device last received, even if it holds it back; 0 for none or unknown.
         labels: a device's own labels.
     """
 
@@ -726,6 +727,7 @@ class MemberStatus:
     skipped: Annotated[str, Length(0, 40)] = ""
     unusable: Count = 0
     too_old: Annotated[str, Length(0, 100)] = field(default="", metadata=SPARSE)
+    release: Count = field(default=0, metadata=SPARSE)
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
 
     @property

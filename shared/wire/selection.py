@@ -163,6 +163,14 @@ def is_for(release: Release, device: str, *, site: str, labels: Mapping[str, str
     )
 
 
+def release_for(releases: Iterable[Release], device: str, *, site: str, labels: Mapping[str, str]) -> Release | None:
+    """Return the first of a manifest's releases that is for ``device``; None if there is none."""
+    for release in releases:
+        if not release.is_canary or is_for(release, device, site=site, labels=labels):
+            return release
+    return None
+
+
 def check_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined: Container[str]) -> None:
     """Reject a device that a round does not invite; arguments as for `is_invited`.
 

@@ -79,5 +79,5 @@ async def shell(world: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Ca
         return " ".join(capsys.readouterr().out.split())
 
     monkeypatch.setattr(control, "ControlClient", DirectClient)
-    monkeypatch.setattr(OperatorConfig, "load", lambda _: None)
+    monkeypatch.setattr(OperatorConfig, "load", lambda _: DirectClient().config)
     return fleetfed

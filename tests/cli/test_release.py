@@ -8,9 +8,12 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.command_line import Shell
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
+from fleetfed.shared.wire.messages import MemberState
 
 
 async def test_promote_rollback_and_hold_commands_print_their_result(shell: Shell) -> None:
@@ -50,3 +53,28 @@ async def test_publishing_warns_if_applications_lose_the_class_names(
         file.with_suffix(".card").write_bytes(with_output(small_model(seed)[1], class_names=tuple(names)).encode())
         assert await asyncio.to_thread(run, ["model", "publish", str(file)]) == 0
         assert ("repeat --class-name on `fleetfed model build`" in capsys.readouterr().err) is warned
+
+
+async def test_a_rollout_counts_and_lists_devices_that_are_off(shell: Shell, world: World) -> None:
+    ready = DeviceSummary(id="a", site="north", state=MemberState.READY, release=1, software="fleetfed-device 0.5.0")
+    off = [
+        DeviceSummary(
+            id=f"d-{each:02}", site="south", state=MemberState.LOST, release=2, software="fleetfed-device 0.4.0"
+        )
+        for each in range(12)
+    ]
+    world.coordinator.fleet.update_devices("north", DeviceList(devices=(ready, *off)))
+    assert "Version 1: received by 1 of 13" in await shell("release promote 1")
+    canary = await shell("release promote 2 --site south")
+    assert "Version 2: received by 12 of 12 devices. Version 1: received by 1 of 1 devices." in canary
+    assert "no device matches" in await shell("fleet devices --behind")
+
+    await shell("release rollback")
+    listed = await shell("release list")
+    assert "Version 1 has not reached: d-00 d-01" in listed
+    assert "d-09 and 2 more" in listed
+    for option in ("--behind", "--software 0.4.0", "--search SOU"):
+        assert json.loads(await shell(f"fleet devices {option} --json"))["matched"] == 12
+    assert "software: fleetfed-device 0.4.0 (12), fleetfed-device 0.5.0 (1)" in await shell("fleet devices")
+    world.coordinator.fleet.update_devices("north", DeviceList(devices=(ready,), truncated=True))
+    assert "Those are not counted" in await shell("release list")

@@ -34,7 +34,10 @@ def test_roster_is_written_at_once_only_when_the_membership_changes(tmp_path: Pa
     say(members, "b", MemberState.DISCONNECTED)
     members.revoke(frozenset({ord("c")}))
     roster.save(2)
-    assert restored(path) == {"a": (MemberState.LOST, ord("a"), {"ward": "3"})}
+    assert restored(path) == {
+        "a": (MemberState.LOST, ord("a"), {"ward": "3"}),
+        "b": (MemberState.DISCONNECTED, ord("b"), {"ward": "3"}),
+    }
     roster.save(1 + KEPT)
     assert restored(path) == {}
 
@@ -56,3 +59,16 @@ def test_restart_keeps_how_long_devices_were_away(tmp_path: Path, uptime: int, i
     assert [(KEPT - each.seen, each.absence) for _, each in members.devices()] == [(uptime, 0), (0, 3000)]
     roster.save(2 * KEPT - uptime)
     assert list(restored(path)) == ["b"]
+
+
+@pytest.mark.parametrize("state", [MemberState.READY, MemberState.SLEEPING, MemberState.DISCONNECTED])
+def test_a_device_that_is_off_keeps_its_software_and_release_after_a_crash(tmp_path: Path, state: MemberState) -> None:
+    roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
+    for release in (2, 4):
+        presence = Presence(state=state, session=1, software="old", release=release)
+        members.take_presence(MemberKind.DEVICE, "a", presence, now=1)
+        roster.save(1)
+    RosterFile(path, members := Members(), now=1)
+    assert [(each.presence.software, each.presence.release) for _, each in members.devices()] == [("old", 4)]
+    members.take_presence(MemberKind.DEVICE, "a", Presence(state=MemberState.LOST, session=1), now=1)
+    assert [each.presence.release for _, each in members.devices()] == [4]

@@ -9,9 +9,10 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
-from fleetfed.broker.inventory import render_inventory
+from fleetfed.broker.inventory import load_inventory, render_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.decisions import ISSUERS, REVOCATIONS
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES
@@ -32,6 +33,12 @@ CRL: Final = "crl-site.pem"
 def site_inventory(site: str) -> str:
     """Return the file name of the inventory of a site's broker."""
     return f"inventory-{site}.toml"
+
+
+def member_ids(directory: Path) -> set[str]:
+    """Return the IDs of the key directory's gateways, operators, devices and coordinator, including revoked ones."""
+    inventory = load_inventory(directory / INVENTORY)
+    return {*inventory.sites.values(), *inventory.operators, *inventory.members, *inventory.denied}
 
 
 def public_files(keyring: Keyring) -> dict[str, bytes]:

@@ -5,13 +5,14 @@ A command has no nonce. Only the service receives it, over TLS, and no other hub
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, site_inventory
+from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, member_ids, site_inventory
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.store import Token
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.device_names import safe_name
 from fleetfed.shared.trust.enrollment import OpenedMessage
 from fleetfed.shared.wire import hub
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -50,6 +51,12 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
             return hub.HubReply()
         case hub.Unlock(names=names):
             enroller.unlock(names, who=who, now=now)
+            return hub.HubReply()
+        case hub.ListNames():
+            ids = member_ids(authority)
+            return hub.HubReply(names={device: safe_name(name, ids) for device, name in enroller.names().items()})
+        case hub.DeleteName(id=named):
+            enroller.delete_name(named, who=who, now=now)
             return hub.HubReply()
         case hub.ListEnrollments():
             devices = (

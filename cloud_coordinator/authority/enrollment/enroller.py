@@ -38,6 +38,7 @@ from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import admission, certificates, enrollment
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
+from fleetfed.shared.trust.device_names import safe_name
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
@@ -224,7 +225,14 @@ class Enroller:
                 )
         # A device that lost its keys may have lost its ledger too, so its spent budget is unknown.
         spent = token.spent_rounds if token.spent_rounds is not None else (SPENT_ALL if earlier else 0)
-        device = Device(**asdict(admitted), tls_key=tls_key, hardware=hardware, spent_rounds=spent, enrolled=now)
+        device = Device(
+            **asdict(admitted),
+            tls_key=tls_key,
+            hardware=hardware,
+            spent_rounds=spent,
+            enrolled=now,
+            name=safe_name(ask.name),
+        )
         self._store.add(device)
         self._store.use_token(token.number)
         return self._issue(device, request, key, {"token": token.label}, now, trust=token.trust)
@@ -309,7 +317,14 @@ class Enroller:
             )
         self._check_unique(admitted, tls_key)
         hardware = enrollment.hardware_hash(admitted.owner, request.body.hardware)
-        device = Device(**asdict(admitted), tls_key=tls_key, hardware=hardware, spent_rounds=0, enrolled=now)
+        device = Device(
+            **asdict(admitted),
+            tls_key=tls_key,
+            hardware=hardware,
+            spent_rounds=0,
+            enrolled=now,
+            name=safe_name(request.body.name),
+        )
         self._store.add(device)
         return device
 
@@ -461,6 +476,19 @@ class Enroller:
             latest = {each.device: each for each in self._store.certificates()}
             devices = map(self.decisions.read().apply, self._store.devices())
             return [(device, latest[device.id]) for device in devices]
+
+    def names(self) -> dict[str, str]:
+        """Return the names of the devices that have one, by ID."""
+        with self._lock:
+            return self._store.names()
+
+    def delete_name(self, device: str, *, who: str, now: int) -> None:
+        """Delete a device's name, if it has one. The audit log gets only the ID."""
+        with self._writing():
+            if self._store.delete_name(device):
+                self._record(who, "device.delete_name", now, id=device)
+        with self._lock:
+            self._store.erase_deleted()
 
     def store_moves(self) -> None:
         """Copy the authority's moves into the registry, so that files from a restored key directory lose none."""

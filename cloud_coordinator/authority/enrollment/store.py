@@ -31,7 +31,8 @@ CREATE TABLE token (
 CREATE TABLE device (
     id TEXT PRIMARY KEY, public_key BLOB NOT NULL UNIQUE, tls_key BLOB NOT NULL UNIQUE, owner TEXT NOT NULL,
     site TEXT NOT NULL, serial INTEGER NOT NULL, admission BLOB NOT NULL, hardware BLOB NOT NULL,
-    spent_rounds INTEGER NOT NULL, enrolled INTEGER NOT NULL, locked_out INTEGER NOT NULL DEFAULT 0
+    spent_rounds INTEGER NOT NULL, enrolled INTEGER NOT NULL, locked_out INTEGER NOT NULL DEFAULT 0,
+    name TEXT NOT NULL DEFAULT ''
 ) STRICT;
 CREATE INDEX device_hardware ON device (hardware);
 CREATE INDEX device_serial ON device (serial);
@@ -103,6 +104,7 @@ class Device:
     Attributes:
         id, public_key, owner, site, serial, admission: as in `AdmittedDevice`.
         locked_out: when an operator locked it out.
+        name: the name that it enrolled with; empty if it was withheld or deleted.
         revoked: not stored; `Decisions.apply` sets it from the authority's list.
     """
 
@@ -117,6 +119,7 @@ class Device:
     spent_rounds: int
     enrolled: int
     locked_out: int = 0
+    name: str = ""
     revoked: int = dataclasses.field(default=0, metadata={"stored": False})
 
     @property
@@ -179,7 +182,9 @@ class EnrollmentStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         try:
-            self._db = open_database(path, schema=_SCHEMA, version=_VERSION, timeout=30.0)
+            self._db = open_database(
+                path, schema=_SCHEMA, version=_VERSION, timeout=30.0, pragmas=("secure_delete = ON",)
+            )
         except WrongSchemaError as error:
             raise StorageError(
                 f"{path} has schema version {error.found}, expected {_VERSION}. Install the FleetFed version "
@@ -279,6 +284,18 @@ class EnrollmentStore:
     def lock_out(self, id: str, at: int) -> None:
         """Record when a device was locked out; 0 undoes that."""
         self._db.execute("UPDATE device SET locked_out = ? WHERE id = ?", (at, id))
+
+    def names(self) -> dict[str, str]:
+        """Return the names of the devices that have one, by ID."""
+        return {row[0]: row[1] for row in self._rows("SELECT id, name FROM device WHERE name != ''")}
+
+    def delete_name(self, id: str) -> bool:
+        """Delete a device's name; return whether it had one."""
+        return self._db.execute("UPDATE device SET name = '' WHERE id = ? AND name != ''", (id,)).rowcount > 0
+
+    def erase_deleted(self) -> None:
+        """Empty the write-ahead log, which still has deleted values. Call this outside a transaction."""
+        self._rows("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def update_admission(self, device: Device) -> None:
         """Store a device's current site, serial number and admission."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from functools import partial
 from heapq import nsmallest
 from operator import attrgetter, itemgetter
 from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.release.rollout import is_behind
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control.commands import ListDevices
 from fleetfed.shared.control.errors import CommandError
@@ -17,7 +18,7 @@ from fleetfed.shared.control.replies import DeviceCounts, DevicePage, DeviceRow
 from fleetfed.shared.version import OTHER_FORMAT, TOO_OLD, VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
-from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatus
+from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatus, Release
 
 _PAGE: Final = 100_000
 """Largest page in bytes before compression, so that devices with any labels fit into one packet."""
@@ -36,13 +37,29 @@ def _reasons(device: DeviceSummary) -> tuple[str, ...]:
     return device.reason, device.problem, device.held_back, device.failure, device.skipped, device.too_old and TOO_OLD
 
 
-def _matches(query: ListDevices, device: DeviceSummary) -> bool:
+def _software(device: DeviceSummary) -> str:
+    return device.software or "unknown"
+
+
+def _runs(device: DeviceSummary, software: str) -> bool:
+    return software == _software(device) or device.software.endswith(f" {software}")
+
+
+def _contains(device: DeviceSummary, search: str) -> bool:
+    labels = [f"{name}={value}" for name, value in device.labels.items()]
+    return search.lower() in "\n".join([device.id, device.site, *labels]).lower()
+
+
+def _matches(query: ListDevices, named: Container[str], releases: Sequence[Release], device: DeviceSummary) -> bool:
     return (
         (not query.site or query.site == device.site)
         and (not query.state or query.state == device.state)
         and (not query.outcome or query.outcome == device.outcome)
         and (not query.reason or query.reason in _reasons(device))
         and (not query.labels or query.labels.items() <= device.labels.items())
+        and (not query.software or _runs(device, query.software))
+        and (not query.behind or is_behind(device, releases))
+        and (not query.search or device.id in named or _contains(device, query.search))
     )
 
 
@@ -108,6 +125,7 @@ def list_devices(
     away: Container[str],
     quarantined: Container[str],
     now: int,
+    releases: Sequence[Release] = (),
 ) -> DevicePage:
     """Return one page of the devices that match a query, with counts of all of them.
 
@@ -117,12 +135,14 @@ def list_devices(
         away: Disconnected gateways, whose lists may be outdated.
         quarantined: Ids of the quarantined devices.
         now: The current time, in unix milliseconds.
+        releases: The releases in the manifest.
 
     Raises:
         CommandError: ``after`` is invalid.
     """
     after = _place(query.after)
-    matching = {gateway: [*filter(partial(_matches, query), each.devices)] for gateway, each in lists.items()}
+    matches = partial(_matches, query, frozenset(query.named), releases)
+    matching = {gateway: [*filter(matches, each.devices)] for gateway, each in lists.items()}
     found = [device for devices in matching.values() for device in devices]
 
     def remaining() -> Iterator[tuple[Key, str, DeviceSummary]]:
@@ -138,6 +158,7 @@ def list_devices(
         state=_most_common(map(attrgetter("state"), found)),
         outcome=_most_common(map(attrgetter("outcome"), found)),
         reason=_most_common(filter(None, reasons)),
+        software=_most_common(map(_software, found)),
     )
     rows: list[DeviceRow] = []
     size, following, last = 0, "", (0, "", "")

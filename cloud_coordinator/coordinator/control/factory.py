@@ -103,7 +103,14 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         costs=CostCommands(prices=config.costs, store=store, versions=versions),
         models=models,
         releases=releases,
-        fleet=FleetCommands(fleet=fleet, store=store, quarantine=coordinator.quarantine, clock=clock),
+        fleet=FleetCommands(
+            fleet=fleet,
+            store=store,
+            quarantine=coordinator.quarantine,
+            clock=clock,
+            registry=coordinator.registry,
+            status=coordinator.status,
+        ),
         quarantine=QuarantineCommands(
             machine=machine,
             fleet=fleet,

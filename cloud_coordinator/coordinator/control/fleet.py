@@ -9,8 +9,10 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.control.devices import list_devices, member_notes, too_old_note
+from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared import schema
 from fleetfed.shared.control import commands
@@ -40,6 +42,8 @@ class FleetCommands:
     store: CoordinatorStore
     quarantine: QuarantineList
     clock: Callable[[], int]
+    registry: ModelRegistry
+    status: StatusPublisher
 
     def gateways(self, query: commands.ListGateways) -> GatewayPage:
         """Return a page of gateways, and totals of the whole fleet."""
@@ -57,6 +61,7 @@ class FleetCommands:
             ),
             devices=sum(count.devices for _, count in counts),
             devices_ready=sum(count.ready for name, count in counts if fleet.state(name) is MemberState.READY),
+            status=replace(self.status.current(), history=(), audit="") if query.with_status else None,
         )
 
     async def devices(self, query: commands.ListDevices) -> DevicePage:
@@ -64,7 +69,15 @@ class FleetCommands:
         lists, quarantined = dict(self.fleet.lists), self.quarantine.devices
         away = {name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)}
         # A large fleet takes a second, during which rounds must continue.
-        return await asyncio.to_thread(list_devices, lists, query, away=away, quarantined=quarantined, now=self.clock())
+        return await asyncio.to_thread(
+            list_devices,
+            lists,
+            query,
+            away=away,
+            quarantined=quarantined,
+            now=self.clock(),
+            releases=self.registry.releases.named,
+        )
 
     def member(self, query: commands.ShowMember) -> GatewayDetails | DeviceDetails:
         """Return one gateway with its devices, or one device."""

@@ -126,7 +126,7 @@ class JsonRequests:
         call = _JsonCall(
             context=handler.context,
             operator=operator,
-            request=Request(command=asked.command.value),
+            request=Request(command=asked.command.value, arguments=asked.arguments()),
             key=MessageId(hashlib.sha256(f"{operator} {asked.command} {asked.id}".encode()).digest()[:_KEY_BYTES]),
             keep_until=context.clock() + _REMEMBERED,
             about={"via": "json", "request": asked.id},

@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of
 from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
@@ -188,4 +189,5 @@ class ReleaseCommands:
             sites=release.sites,
             devices=None if verdict is None else verdict.devices,
             held_back=None if verdict is None else dict(verdict.held_back),
+            rollout=rollout_of(release, self.registry.releases.named, self.fleet.lists.values()) if in_use else None,
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from dataclasses import replace
@@ -14,7 +15,8 @@ from fleetfed.sdk.client.dashboard.view import NO_RELEASES, Site, View
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways, ask_rounds, ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import UNKNOWN_COMMAND, NoAnswerError, RejectedError
-from fleetfed.shared.control.replies import DeviceRow, GatewayRow, RoundRow, history_of
+from fleetfed.shared.control.replies import DeviceRow, GatewayPage, GatewayRow, RoundRow, history_of
+from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import MemberState, Status
 from fleetfed.shared.wire.tasks import DEFAULT
 
@@ -48,6 +50,7 @@ class Feed:
         self.view = View(fleet=client.topics.fleet, operator=client.id, task=client.identity.task or DEFAULT)
         self.client = client
         self._measured = 0
+        self._published: Status | None = None
         self._changed = asyncio.Event()
         self._wanted = asyncio.Event()
 
@@ -87,16 +90,25 @@ class Feed:
     def _take(self, status: Status) -> None:
         # A row from a reply has more details than the published one.
         rounds = self._merged((*history_of(status), *self.view.rounds), latest=status.round)
-        self._show(replace(self.view, status=replace(status, history=()), rounds=rounds))
+        self._published = replace(status, history=())
+        # Once there are sites, the status changes only together with them.
+        shown = self.view.status if self.view.sites else self._published
+        self._show(replace(self.view, status=shown, rounds=rounds))
 
     async def _look_again_and_again(self) -> None:
+        next_look = 0.0
         while True:
             self._wanted.clear()
             try:
-                await self.look()
+                if time.monotonic() >= next_look:
+                    await self.look()
+                    next_look = time.monotonic() + self.view.devices_total / _PACE
+                else:
+                    fleet = await self._ask_snapshot()
+                    self._show(_with_snapshot(self.view, fleet))
             except (NoAnswerError, RejectedError) as error:
                 self._show(replace(self.view, problem=str(error)))
-            await asyncio.sleep(max(_PAUSE, self.view.devices_total / _PACE))
+            await asyncio.sleep(_PAUSE)
             with contextlib.suppress(TimeoutError):
                 # Not `wait_for`, which in Python 3.11 loses a cancellation that comes together with the event.
                 async with asyncio.timeout(_QUIET):
@@ -106,39 +118,51 @@ class Feed:
         """Request everything that the published status does not contain."""
         client = self.client
         status = await client.ask(commands.GetStatus(), timeout=_AWAY if client.is_away else None)
-        fleet = await ask_gateways(client)
         listed = await _if_known(ask_devices(client, commands.ListDevices(limit=_DEVICES)))
         devices, matched = (listed.devices, listed.matched) if listed else ((), 0)
         releases = await _if_known(client.ask(commands.ListReleases()))
         versions, parameters = self.view.versions, self.view.parameters
-        if status.version != (versions[0].version if versions else 0):
+        last = status.history[-1].round if status.history else 0
+        # An evaluation round adds a score without making a version.
+        if last != self._measured or status.version != (versions[0].version if versions else 0):
             versions = tuple(await ask_versions(client, limit=_VERSIONS))
             parameters = (await client.ask(commands.ShowVersion())).parameters
             rounds = await _if_known(ask_rounds(client, limit=_ROUNDS)) or ()
             self._show(replace(self.view, rounds=self._merged(rounds, latest=status.round)))
-        metrics, last = self.view.metrics, status.history[-1].round if status.history else 0
+        metrics = self.view.metrics
         if last != self._measured:
             metrics, self._measured = await _if_known(client.ask(commands.ShowMetrics())) or metrics, last
         if self.view.status is None:
             self._take(await anext(client.watch()))
         has_tasks = client.coordinator is not None and client.coordinator.tasks
         tasks = (await client.ask(commands.ListTasks())).tasks if has_tasks else ()
-        return replace(
+        fleet = await self._ask_snapshot()
+        view = replace(
             self.view,
             problem="",
             tasks=tasks,
             settings=status.settings,
             privacy=status.privacy,
             warnings=(*status.warnings, *status.trust.warnings, *status.policy_gaps),
-            sites=_sites(fleet.gateways, devices),
+            software=listed.counts.software if listed else {},
             devices=devices,
             devices_total=max(fleet.devices, matched),
-            quarantined=fleet.quarantined,
             versions=versions,
             parameters=parameters,
             metrics=metrics,
             releases=releases or NO_RELEASES,
         )
+        return _with_snapshot(view, fleet)
+
+    async def _ask_snapshot(self) -> GatewayPage:
+        """Request the status and the gateways in one reply, which costs no work per device."""
+        try:
+            return await ask_gateways(self.client, with_status=True)
+        except RejectedError as error:
+            # An older coordinator does not know the argument.
+            if error.label != "invalid":
+                raise
+        return replace(await ask_gateways(self.client), status=self._published)
 
     def _merged(self, rows: Sequence[RoundRow], *, latest: int) -> tuple[RoundRow, ...]:
         """Merge these rounds into the known ones. Drop any above the latest, which a restore would leave behind."""
@@ -151,6 +175,23 @@ class Feed:
             self.view = view
             changed, self._changed = self._changed, asyncio.Event()
             changed.set()
+
+
+def _with_snapshot(view: View, fleet: GatewayPage) -> View:
+    """Return a view whose status and sites count the same answers."""
+    status = fleet.status
+    is_collecting = status is not None and status.state == State.COLLECTING
+    sites = []
+    for site in _sites(fleet.gateways, view.devices):
+        # A gateway's count can be that of a round which has ended.
+        is_current = is_collecting and status is not None and site.round == status.round
+        sites.append(site if is_current else replace(site, answered=0, expected=0))
+    if status is not None and is_collecting:
+        # The coordinator's numbers are the highest of the round, and not the latest.
+        accepted = sum(site.answered or 0 for site in sites)
+        expected = sum(site.expected or 0 for site in sites)
+        status = replace(status, accepted=accepted, expected=expected)
+    return replace(view, status=status, sites=tuple(sites), quarantined=fleet.quarantined)
 
 
 def _sites(gateways: Sequence[GatewayRow], devices: Sequence[DeviceRow]) -> tuple[Site, ...]:

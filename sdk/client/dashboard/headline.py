@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.clock import format_countdown, format_duration
 from fleetfed.shared.control.awaited import absent, awaited
 from fleetfed.shared.control.states import State
+from fleetfed.shared.trust.device_names import with_name
 from fleetfed.shared.wire.messages import Status
 
 _TITLES: Final[Mapping[str, str]] = {
@@ -63,7 +64,7 @@ def headline(view: View, *, now: int) -> Headline:
         title=f"Round {status.round}" if is_open else _TITLES.get(status.state, status.state),
         run=" · ".join(filter(None, (run, "pauses after this round" if status.pausing else ""))),
         doing=_doing(status, view, now),
-        waits=_waits(status, now),
+        waits=_waits(_with_names(status, view.names), now),
         stage=_STAGE.get(status.state, -1),
         part=_part(status),
     )
@@ -75,7 +76,10 @@ def _doing(status: Status, view: View, now: int) -> str:
             left = status.deadline - now
             answered = f"{status.accepted:,} of {status.expected:,} devices answered"
             parts = [answered if status.expected else "Devices are training"]
-            return " · ".join([*parts, f"{format_countdown(left)} left"] if left > 0 else parts)
+            # The wait for single members ends before the deadline, and has its own countdown.
+            if left > 0 and not awaited(status, now=now):
+                parts.append(f"deadline in {format_countdown(left)}")
+            return " · ".join(parts)
         case State.STEPPING:
             return f"Aggregating the updates into version {status.version + 1}"
         case State.NO_MODEL:
@@ -84,6 +88,11 @@ def _doing(status: Status, view: View, now: int) -> str:
             parts = [f"Version {status.version}"]
             parts += [f"last round {format_duration(now - view.rounds[-1].closed)} ago"] if view.rounds else []
             return " · ".join(parts)
+
+
+def _with_names(status: Status, names: Mapping[str, str]) -> Status:
+    missing = tuple(replace(each, member=with_name(each.member, names)) for each in status.missing)
+    return replace(status, missing=missing)
 
 
 def _waits(status: Status, now: int) -> str:

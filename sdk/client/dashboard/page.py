@@ -31,6 +31,7 @@ _SCRIPTS: Final = (
     "rounds.js",
     "classes.js",
     "fleet.js",
+    "devices.js",
     "releases.js",
     "versions.js",
     "page.js",

@@ -14,6 +14,7 @@ address, so the seventh tab would hang.
     =====  =========  ==========================================================
     GET    /          the page, without data
     GET    /view      what changed since ``?after=NUMBER``
+    GET    /devices   one page of the devices that match ``?search=TEXT`` and other filters
     GET    /copy      the page with its data inside
     POST   /command   ``{"command": …, "arguments": …}``, for the coordinator
     =====  =========  ==========================================================
@@ -42,6 +43,7 @@ from aiohttp import web
 
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
+from fleetfed.sdk.client.dashboard.devices import DeviceDirectory
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.sdk.client.dashboard.task_feeds import TaskFeeds
 from fleetfed.shared.clock import unix_ms
@@ -109,8 +111,8 @@ class Dashboard:
         client: a connected client.
         host: the address to listen on. Requests must still name this machine as localhost.
         port: the port to listen on, or 0 for any free one.
-        read_only: whether the page has no buttons, and commands are rejected. That is always so for a viewer or a
-            site operator.
+        read_only: whether the page has no buttons and no device names, and commands are rejected. That is always so
+            for a viewer or a site operator.
         config: the configuration file that the commands shown on the page must name, or empty if they need none.
 
     Attributes:
@@ -126,6 +128,8 @@ class Dashboard:
         self.token = secrets.token_urlsafe(24)
         self._host, self._port = host, port
         self._changes: defaultdict[str, Changes] = defaultdict(Changes)
+        self._devices = DeviceDirectory()
+        self._naming: asyncio.Task[None] | None = None
         self._redirects: list[Path] = []
         self._fixed = {"read_only": self.read_only, "config": config}
 
@@ -147,10 +151,14 @@ class Dashboard:
             ) from error
         self._port = self._runner.addresses[0][1]
         self._following = asyncio.create_task(self.feed.run(), name="dashboard-feed")
+        if not self.read_only:
+            self._naming = asyncio.create_task(self._devices.follow_names(self.feed.client), name="dashboard-names")
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._following.cancel()
+        if self._naming is not None:
+            self._naming.cancel()
         for directory in self._redirects:
             shutil.rmtree(directory, ignore_errors=True)
         await self._runner.cleanup()
@@ -198,6 +206,8 @@ class Dashboard:
                 case "GET", "/view":
                     after = _whole(request.query.get("after", "0"))
                     return _response(await asyncio.to_thread(self._changes_since, changes, feed, after), _JSON)
+                case "GET", "/devices":
+                    return _response(page.to_json(await self._device_page(feed, request)), _JSON)
                 case "GET", "/copy":
                     return _response(await asyncio.to_thread(page.saved_copy, feed.view, now=unix_ms()), _HTML)
                 case "POST", "/command":
@@ -207,7 +217,15 @@ class Dashboard:
             return _response(json.dumps({"error": rejection.why}), _JSON, rejection.status)
 
     def _changes_since(self, changes: Changes, feed: Feed, number: int) -> str:
-        return changes.since(number, page.content(feed.view, now=unix_ms()) | self._fixed)
+        return changes.since(number, page.content(self._devices.with_names(feed.view), now=unix_ms()) | self._fixed)
+
+    async def _device_page(self, feed: Feed, request: web.BaseRequest) -> Table:
+        if feed.client.is_away:
+            raise _Rejection(HTTPStatus.CONFLICT, "the list is out of date, because the coordinator is offline")
+        try:
+            return await self._devices.page(feed.client, request.query)
+        except (RejectedError, NoAnswerError) as error:
+            raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
 
     async def _command(self, feed: Feed, request: web.BaseRequest) -> Table:
         """Send a command of the page's buttons to the coordinator, and return its answer."""

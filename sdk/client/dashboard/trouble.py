@@ -18,6 +18,7 @@ from fleetfed.shared.control.commands import UnquarantineDevice
 from fleetfed.shared.control.replies import DeviceRow, RoundRow
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.device_names import with_name
 from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite
 
 _NAMED: Final = 3
@@ -116,7 +117,7 @@ def _lost(view: View, now: int) -> Iterator[Trouble]:
         heard = max((device.heard or device.since for device in devices), default=0)
         last = f" Last heard {format_duration(now - heard)} ago." if heard else ""
         yield Trouble(
-            what=f"{_names(devices, count)} in {name} {'is' if count == 1 else 'are'} lost.",
+            what=f"{_names(view, devices, count)} in {name} {'is' if count == 1 else 'are'} lost.",
             why=f"The likely cause is a power failure, a network outage or a crash.{last}",
             remedy=Remedy(line=f"fleetfed fleet devices --site {shlex.quote(name)} --state lost"),
         )
@@ -137,7 +138,11 @@ def _quarantined(view: View) -> Iterator[Trouble]:
     for row in view.quarantined:
         device = row.device
         if device not in told:
-            yield Trouble(what=f"{device} is quarantined.", why=_sentence(row.reason), remedy=_unquarantine(device))
+            yield Trouble(
+                what=f"{with_name(device, view.names)} is quarantined.",
+                why=_sentence(row.reason),
+                remedy=_unquarantine(device),
+            )
 
 
 def _short_sites(view: View) -> tuple[ShortSite, ...]:
@@ -163,7 +168,7 @@ def _notes(view: View) -> Iterator[Trouble]:
                 noted[note].append(device)
     for note, devices in noted.items():
         line = f"fleetfed fleet show {shlex.quote(devices[0].id)}" if len(devices) == 1 else "fleetfed fleet devices"
-        yield Trouble(what=f"{_names(devices, len(devices))}: {note}.", remedy=Remedy(line=line))
+        yield Trouble(what=f"{_names(view, devices, len(devices))}: {note}.", remedy=Remedy(line=line))
 
 
 def _last_round(view: View) -> Iterator[Trouble]:
@@ -185,11 +190,11 @@ def _is_told(view: View, row: RoundRow) -> bool:
     return bool(_short_sites(view)) and row.excluded.keys() == {RejectReason.BELOW_MINIMUM}
 
 
-def _names(devices: Sequence[DeviceRow], count: int) -> str:
+def _names(view: View, devices: Sequence[DeviceRow], count: int) -> str:
     """Return the names of the first devices, and the number of the others."""
     if not devices:
         return f"{count:,} devices"
-    names = [device.id for device in devices[:_NAMED]]
+    names = [with_name(device.id, view.names) for device in devices[:_NAMED]]
     return " and ".join([", ".join(names), *([f"{count - len(names):,} more"] if count > len(names) else [])])
 
 

@@ -45,7 +45,7 @@ class View:
         operator: the operator whose identity makes the requests.
         task, tasks: the task that is shown, and all tasks; none if the fleet has only the default task.
         problem: why the other fields are stale, and what to do. It is empty while the coordinator answers.
-        status: the last published status, without the history, or None before the first.
+        status: the status at the moment of ``sites``, without the history, or None before the first.
         rounds: the last finished ones, oldest first (`fleetfed round status`).
         settings: the settings of the current rounds.
         privacy: the privacy guarantee of these rounds, and the budget spent.
@@ -58,6 +58,8 @@ class View:
         parameters: the number of parameters of the latest version.
         metrics: the last round's metrics per class, and those of the first sites (`fleetfed model metrics`).
         releases: the releases, latest first, and whether they are automatic (`fleetfed release list`).
+        software: the number of devices by the software that they last reported.
+        names: the names of the devices in this view, by ID. Only an operator's live page has any.
     """
 
     fleet: str
@@ -78,3 +80,5 @@ class View:
     parameters: int = 0
     metrics: MetricReport = field(default_factory=MetricReport)
     releases: ReleaseList = NO_RELEASES
+    software: dict[str, int] = field(default_factory=dict)
+    names: dict[str, str] = field(default_factory=dict)

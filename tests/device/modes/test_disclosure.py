@@ -126,4 +126,6 @@ def test_held_back_reports_do_not_let_published_models_probe_device_labels(
     stop()
     gateway.wait(lambda: heard and heard[-1].state is not MemberState.READY)
     # Not even the number of presences may depend on the answer.
-    assert [each.held_back for each in heard] == ["", *[told] * (2 if told else 1)]
+    before_the_check = [(0, ""), (1, ""), (2, "")]
+    afterward = [(2, told)] * (2 if told else 1)
+    assert [(each.release, each.held_back) for each in heard] == before_the_check + afterward

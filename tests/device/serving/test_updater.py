@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
+import threading
 from typing import Any
 
+import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, digest, next_version
 from fleetfed_testing.small_models import manifest_of
+from fleetfed_testing.waiting import PATIENCE
 
+from fleetfed.device.serving import release
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.wire.messages import Manifest, Release
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import Manifest, Presence, Release
 from tests.device.serving.releases import release_of
 
 
@@ -19,6 +26,10 @@ def released(site: Site) -> bytes:
 
 def publish(site: Site, manifest: Manifest, *releases: Release, blobs: tuple[Any, ...] = ()) -> None:
     site.gateway.publish_model(dataclasses.replace(manifest, releases=releases), blobs)
+
+
+def wait_received(site: Site, version: int) -> None:
+    site.gateway.wait(lambda: "d-1" in site.gateway.presence and site.gateway.presence["d-1"].release == version)
 
 
 def test_applications_use_the_release_while_training_uses_the_latest_version(site: Site) -> None:
@@ -42,6 +53,8 @@ def test_applications_use_the_release_while_training_uses_the_latest_version(sit
     publish(site, latest, dataclasses.replace(first, decided=3))
     site.wait_status(lambda s: s["release"]["version"] == 1)
     assert released(site) == MODEL.data
+
+    wait_received(site, 1)
 
     # Somebody sends the manifest again that named version 2.
     stop()
@@ -105,3 +118,40 @@ def test_applications_keep_their_model_if_the_fleet_offers_no_release(site: Site
     site.wait_status(lambda s: s["model_version"] == 2)
     site.next_plan()
     assert released(site) == MODEL.data
+
+
+@pytest.mark.parametrize("holds_back", [False, True])
+def test_the_received_release_does_not_reveal_a_holdback(
+    site: Site, monkeypatch: pytest.MonkeyPatch, holds_back: bool
+) -> None:
+    store = DeviceStore(site.directory / "state")
+    store.debit(site.device.certificate.fleet, PrivacySpending(participations=1, most=5))
+    store.close()
+    first = release_of(site.manifest, decided=1)
+    stop = site.thread()
+    publish(site, site.manifest, first, blobs=site.blobs)
+    site.wait_status(lambda s: s["release"]["version"] == 1)
+
+    # The report comes before the check, and nothing follows the check.
+    may_check = threading.Event()
+    monkeypatch.setattr(release, "check_file", lambda *_: may_check.wait(2 * PATIENCE))
+    latest, blobs, _ = next_version(site, 1e15 if holds_back else 0.01)
+    publish(site, latest, release_of(latest, decided=2), blobs=blobs)
+    wait_received(site, 2)
+    before = site.runtime._presence.content()
+    may_check.set()
+    site.wait_status(lambda s: s["release"]["held_back"] if holds_back else s["release"]["version"] == 2)
+    assert site.runtime._presence.content() == before
+
+    # After a restart, no manifest names the release.
+    stop()
+    publish(site, latest)
+    session = site.gateway.presence["d-1"].session
+    site.thread()
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].session != session)
+    assert site.gateway.presence["d-1"].release == 2
+
+    # A replayed decision is outdated only on a device that uses version 2.
+    publish(site, latest, first)
+    wait_received(site, 1)
+    assert codec.decode(Presence, site.runtime._presence.will(), limit=1000).release == 0

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-from fleetfed.sdk.client.control import ControlClient
+from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.trust.certificates import Role
@@ -27,6 +27,7 @@ class WorldClient(ControlClient):
         self.identity = world.fleet.identity("op", Role.OPERATOR, "_")
         self._world, self._turn = world, asyncio.Lock()
         self._coordinator = None
+        self.config = OperatorConfig(identity=world.config.state, broker=world.config.broker)
 
     @property
     def is_away(self) -> bool:

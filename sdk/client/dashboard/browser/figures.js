@@ -16,7 +16,8 @@ function figure(name, value, ...explanation) {
 
 function scoreFigure() {
   const [latest, before] = shown.versions.map((version) => scoreOf(version.metrics));
-  const name = capital(latest?.metric ?? "accuracy");
+  if (!latest) return earlierScoreFigure();
+  const name = capital(latest.metric);
   if (!isComparable(latest, before)) {
     return figure(name, scoreText(latest), "of the latest version");
   }
@@ -27,6 +28,20 @@ function scoreFigure() {
     : Math.abs(step).toPrecision(2);
   const arrow = element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);
   return figure(name, scoreText(latest), arrow, " since the previous version");
+}
+
+/** Without a validation set, a version gets its score only in the next round. */
+function earlierScoreFigure() {
+  const scored = shown.versions.filter((version) => scoreOf(version.metrics));
+  if (!scored.length) return figure("Accuracy", "No score yet", "no version has been evaluated");
+  const [latest] = scored;
+  const released = scored.find((each) => each.version === releaseIn("active")?.version);
+  const score = scoreOf((released ?? latest).metrics);
+  let source = released ? `of the release, version ${released.version}` : `of version ${latest.version}`;
+  if (released && released !== latest) {
+    source += `; version ${latest.version} has ${scoreText(scoreOf(latest.metrics))}`;
+  }
+  return figure(capital(score.metric), scoreText(score), source);
 }
 
 function devicesFigure() {

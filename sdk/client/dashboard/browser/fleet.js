@@ -20,6 +20,8 @@ const MISSED = {
   left_out: "was left out",
 };
 
+const nameOf = (id, names = shown.names) => (Object.hasOwn(names, id) ? names[id] : "");
+
 function drawFleet() {
   const wanted = byId("find").value.trim().toLowerCase();
   const devices = byGateway(shown.devices);
@@ -49,7 +51,7 @@ function byGateway(devices) {
 
 const matches = (wanted, site, devices) =>
   !wanted ||
-  [site.id, site.site, ...devices.map((device) => device.id)].some((name) =>
+  [site.id, site.site, ...devices.flatMap((device) => [device.id, nameOf(device.id)])].some((name) =>
     name?.toLowerCase().includes(wanted)
   );
 
@@ -77,8 +79,8 @@ function siteItem(site, devices) {
 }
 
 function siteCount(site) {
-  if (site.state !== "ready") return plural(site.devices ?? 0, "device");
   if (site.expected) return `${number(site.answered)} of ${number(site.expected)} answered`;
+  if (site.state !== "ready") return plural(site.devices ?? 0, "device");
   return `${number(site.ready ?? 0)} of ${number(site.devices ?? 0)} ready`;
 }
 
@@ -134,7 +136,7 @@ function moveAmongDevices(event) {
 function markAwaited() {
   const missing = shown.status?.missing ?? [];
   const awaited = new Set(missing.filter((each) => each.until).map((each) => each.member));
-  for (const device of document.querySelectorAll(".device")) {
+  for (const device of document.querySelectorAll("#sites .device")) {
     device.classList.toggle("awaited", awaited.has(device.dataset.id));
   }
 }
@@ -151,6 +153,7 @@ function deviceLines(device, isHere) {
   const labels = Object.entries(device.labels).map(([name, value]) => `${name}=${value}`);
   return [
     device.id,
+    nameOf(device.id),
     isHere && `${STATES[device.state]}${device.since ? ` for ${span(now() - device.since)}` : ""}`,
     ...device.notes,
     device.round &&

@@ -10,10 +10,11 @@ const PARTS = [
   [drawNow, "headline", "status", "read_only"],
   [drawTrouble, "trouble"],
   [drawTasks, "tasks"],
-  [drawFigures, "versions", "rounds", "sites", "devices_total", "parameters", "privacy", "settings"],
+  [drawFigures, "versions", "releases", "rounds", "sites", "devices_total", "parameters", "privacy", "settings"],
   [drawRounds, "rounds"],
   [drawClasses, "metrics"],
-  [drawFleet, "sites", "devices"],
+  [drawFleet, "sites", "devices", "names"],
+  [drawDeviceFilters, "sites", "devices", "software"],
   [markAwaited, "status"],
   [drawReleases, "releases"],
   [drawVersions, "versions", "releases", "settings"],
@@ -103,7 +104,10 @@ if (saved) {
   byId("save").remove();
   showConnection(`saved ${dates.format(saved.saved)}`, false);
   draw(saved);
+  byId("filters").hidden = true;
+  drawDevices({ devices: saved.devices, matched: saved.devices_total });
 } else {
   setInterval(updateAges, 10000);
   follow();
+  followDevices();
 }

@@ -13,8 +13,9 @@ function drawReleases() {
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
     held
       ? "Automatic releases are on hold."
-      : "New versions are released automatically from time to time, unless they are worse.",
+      : "New versions are released automatically from time to time.",
   ].filter(Boolean).join(" ");
+  fill(byId("rollouts"), [current, canary].filter((release) => release?.rollout).map(rolloutItem));
   const previous = canary ? current : before;
   const buttons = [
     canary && commandButton({
@@ -28,7 +29,7 @@ function drawReleases() {
       label: "Roll back the release",
       line: "fleetfed release rollback",
       command: "release.rollback",
-      done: `Applications use version ${previous.version} again.`,
+      done: `Devices get version ${previous.version} again.`,
       sure: `Roll back to release ${previous.version}?`,
     }),
     commandButton({
@@ -40,6 +41,18 @@ function drawReleases() {
     }),
   ];
   fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);
+}
+
+function rolloutItem({ version, rollout: { received, devices, truncated } }) {
+  const canList = received < devices && !shown.saved;
+  return element(
+    "li",
+    {},
+    element("progress", { value: received, max: devices || 1, "aria-hidden": "true" }),
+    `Version ${version}: received by ${number(received)} of ${plural(devices, "device")}`,
+    truncated ? ". A gateway has more devices than it can list." : null,
+    canList ? element("button", { class: "small", onclick: listDevicesBehind }, "List the others") : null,
+  );
 }
 
 function heldBack(release) {

@@ -1,10 +1,12 @@
-// The chart of the rounds: a line for each kind of score, below them the bytes that a device sent and received as bars.
+// The chart of the rounds: a line for each kind of score, then the loss, then a device's bytes as bars.
 
-const CHART = { height: 300, left: 44, right: 58, top: 8, scores: 196, bytes: 278 };
+const CHART = { height: 320, left: 44, right: 58, top: 8, scores: 166, lossTop: 186, loss: 236, bytes: 298 };
 /** Rounds that the chart makes room for while there are fewer. */
 const LEAST_ROUNDS = 12;
 /** Pixels of a bar below which nobody could tell two apart: then there are lines. */
 const NARROWEST_BAR = 2;
+/** The kinds of loss in a round's row. The chart shows the first that it finds. */
+const LOSSES = { loss: "loss", holdout_loss: "held-out loss", training_loss: "training loss" };
 
 function drawRounds() {
   const rows = shown.rounds;
@@ -27,8 +29,14 @@ function drawRounds() {
     ...roundNumbers(chart),
     ...heldOutCurve(chart),
     ...scoreCurve(chart),
+    ...lossCurve(chart),
+    ...newRuns(chart),
     ...abortedRounds(chart),
   );
+  const lossLegend = byId("rounds").querySelector(".legend .loss");
+  lossLegend.hidden = !chart.loss;
+  lossLegend.textContent = LOSSES[chart.loss] ?? "";
+  byId("rounds").querySelector(".legend .new-run").hidden = !rows.some((row) => row.changed_settings);
   byId("metric").textContent = chart.curves[0]?.heldOut ? `held-out ${chart.metric}` : chart.metric;
   byId("rounds").querySelector(".legend .held-out").hidden = chart.curves.length < 2;
   fill(byId("plot"), element("div", { tabindex: 0, role: "img", "aria-label": label }, drawing));
@@ -54,11 +62,12 @@ function measured(rows) {
   const most = Math.max(1, ...rows.map((row) => Math.max(row.update_bytes || 0, row.patch_bytes || 0)));
   const width = byId("plot").clientWidth || 600;
   const slot = (width - CHART.left - CHART.right) / Math.max(rows.length, LEAST_ROUNDS);
-  const barRoom = CHART.bytes - CHART.scores - 22;
+  const barRoom = CHART.bytes - CHART.loss - 18;
   return {
     rows,
     metric,
     curves,
+    loss: Object.keys(LOSSES).find((name) => rows.some((row) => typeof row[name] === "number")),
     step,
     low,
     high,
@@ -156,6 +165,39 @@ function scoreCurve(chart) {
 
 const heldOutCurve = (chart) => chart.curves.slice(1).map(({ values }) => trace("held-out", pointsOf(values, chart)));
 
+/** The loss has its own band and scale. */
+function lossCurve({ rows, loss, width, x }) {
+  if (!loss) return [];
+  const values = rows.map((row) => row[loss] ?? null);
+  const known = values.filter((value) => value !== null);
+  const low = Math.min(0, ...known);
+  const high = Math.max(...known);
+  const y = (value) => CHART.loss - ((CHART.loss - CHART.lossTop) * (value - low)) / (high - low || 1);
+  const points = pointsOf(values, { x, y });
+  const [left, top] = points.at(-1);
+  const scale = [low, high].map((value) =>
+    shape("text", { x: CHART.left - 8, y: y(value) + 4, "text-anchor": "end" }, lossText(value))
+  );
+  return [
+    shape("line", { class: "grid", x1: CHART.left, x2: width - CHART.right, y1: CHART.loss, y2: CHART.loss }),
+    ...scale,
+    trace("loss", points),
+    shape("circle", { class: "loss", cx: left, cy: top, r: 3 }),
+    shape("text", { x: left + 9, y: top + 4 }, lossText(known.at(-1))),
+  ];
+}
+
+const lossText = (value) => (Math.abs(value) < 1e4 ? `${+value.toPrecision(3)}` : value.toExponential(0));
+
+/** A line before each round that has other settings than the one before it. */
+function newRuns({ rows, x }) {
+  return rows.flatMap((row, index) => {
+    if (!row.changed_settings) return [];
+    const left = x(index - 0.5);
+    return [shape("line", { class: "new-run", x1: left, x2: left, y1: CHART.top, y2: CHART.bytes })];
+  });
+}
+
 function abortedRounds({ rows, x }) {
   return rows.flatMap((row, index) =>
     row.outcome !== "aborted"
@@ -198,12 +240,15 @@ function tellRounds(plot, drawing, { rows, slot, x, width }) {
 
 function roundLines(row) {
   const [validated, heldOut] = [scoreOn(row, false), scoreOn(row, true)];
+  const losses = Object.keys(LOSSES).filter((name) => typeof row[name] === "number");
   return [
     `Round ${row.round}: ${row.version ? `version ${row.version}` : row.outcome}`,
     validated && `${validated.metric} ${scoreText(validated, 2)}`,
     heldOut && `held-out ${heldOut.metric} before the round ${scoreText(heldOut, 2)}`,
     `${plural(row.contributors ?? 0, "device")}, ${(row.seconds ?? 0).toFixed(1)} s`,
     row.update_bytes && `a device sent ${size(row.update_bytes)}, received ${size(row.patch_bytes)}`,
+    ...losses.map((name) => `${LOSSES[name]} ${lossText(row[name])}`),
+    row.changed_settings && `new settings: ${row.changed_settings.join(", ")}`,
     row.reason,
   ];
 }

@@ -5,7 +5,7 @@ const MOST_VERSIONS = 100;
 function drawVersions() {
   const versions = shown.versions;
   const scores = versions.map((version) => scoreOf(version.metrics));
-  const metric = scores[0]?.metric ?? "accuracy";
+  const metric = scores.find(Boolean)?.metric ?? "accuracy";
   const values = scores.filter((score) => isComparable(score, scores[0])).map((score) => score.value);
   const best = isFraction(metric) ? Math.max(...values) : Math.min(...values);
   const latestBest = scores.findIndex((score) => isComparable(score, scores[0]) && score.value === best);
@@ -75,11 +75,11 @@ function originOf(version) {
 
 const rollBackButton = (version) =>
   commandButton({
-    label: "Roll back",
+    label: "Train from here",
     line: `fleetfed model rollback ${version}`,
     command: "model.rollback",
     given: () => ({ version }),
     done: `Training goes back to version ${version}. The release stays.`,
-    sure: `Roll back to version ${version}?`,
+    sure: `Train from version ${version}?`,
     kind: "small",
   });

@@ -92,7 +92,11 @@ async def test_a_malformed_request_is_counted_and_told_what_is_expected(world: W
         {"id": ""},
         {"id": 1},
         {"id": "\ud800"},
-        {"rounds": 9},
+        {"rounds": 0},
+        {"rounds": True},
+        {"rounds": "9"},
+        {"rounds": 9, "command": "round.pause"},
+        {"deadline": 9},
         {"command": "round.abort"},
         {"command": []},
     ]
@@ -123,3 +127,9 @@ async def test_a_flood_of_requests_is_rate_limited(world: World) -> None:
     for _ in range(2 * BURST):
         await requests.message(Message(f"{OWN}/up/json", b"", False, 1))
     assert BURST <= len(world.sent.on(f"{OWN}/dn/reply")) <= BURST + 1
+
+
+async def test_a_request_starts_a_given_number_of_rounds(world: World) -> None:
+    await allow(world)
+    assert (await send(world, START | {"rounds": 3}))["result"]["rounds"] == 3
+    assert read_log(world.config.state / LOG).entries[-1].about["rounds"] == 3

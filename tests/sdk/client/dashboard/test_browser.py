@@ -20,7 +20,7 @@ from fleetfed.sdk.client.dashboard.page import saved_copy
 from fleetfed.sdk.client.dashboard.server import Dashboard
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.local import layout
-from fleetfed.shared.control.replies import MetricReport, RoundRow
+from fleetfed.shared.control.replies import MetricReport, ReleaseList, ReleaseRow, RoundRow, VersionRow
 from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.measurement import measure
 from fleetfed.shared.wire.analytics import CountQuery
@@ -92,6 +92,7 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await page.get_by_role("button", name="Start rounds").press("Enter")
     await expect(page.locator("#doing")).to_contain_text("2 of 3 devices answered")
     await expect(page.locator("#waits")).to_contain_text("Waiting for d-02 (north)")
+    await expect(page.locator("#sites")).to_contain_text("2 of 3 answered")
     # The button is gone; who works with the keyboard is at the one in its place.
     await expect(actions.get_by_role("button", name="Pause")).to_be_focused()
 
@@ -112,6 +113,7 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await releases.get_by_role("button", name="Roll back the release").click()
     await releases.get_by_role("button", name="Roll back to release 1?").click()
     await expect(releases).to_contain_text("Version 1 is released")
+    await expect(releases).to_contain_text("Version 1: received by 3 of 3 devices")
     await versions.first.get_by_role("button", name="Release").click()
     await versions.first.get_by_role("button", name="Release version 3?").click()
     await expect(versions.first.locator(".tag").first).to_have_text("released")
@@ -120,7 +122,7 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
 
     back = versions.nth(1).locator(".back button")
     await back.click()
-    await expect(back).to_have_text("Roll back to version 2?")
+    await expect(back).to_have_text("Train from version 2?")
     await back.click()
     await expect(versions.first).to_contain_text("rollback to version 2")
 
@@ -208,4 +210,28 @@ async def test_the_confusion_matrix_and_the_monitored_metric_are_shown(shown: Sh
     assert "Per site, on held-out examples (2 of 3)" in text
     assert await page.locator("#metric").inner_text() == "held-out recall"
     assert (said, await is_too_wide(page)) == ([], False)
+    await page.close()
+
+
+async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_path: Path) -> None:
+    rounds = (
+        reply(RoundRow, round=1, holdout_loss=0.2),
+        reply(RoundRow, round=2, holdout_loss=2.5, changed_settings=["learning_rate = 50"]),
+    )
+    scores = {3: {}, 2: {"holdout_accuracy": 0.09}, 1: {"holdout_accuracy": 0.96}}
+    versions = tuple(reply(VersionRow, version=number, metrics=each) for number, each in scores.items())
+    active = reply(ReleaseRow, version=1, state="active", score=None, comparison=None, held_back={})
+    releases = ReleaseList(releases=(active,), held=False)
+    copy = tmp_path / "copy.html"
+    copy.write_text(
+        saved_copy(View(fleet="demo", operator="alice", rounds=rounds, versions=versions, releases=releases), now=1)
+    )
+    page = await shown.browser.new_page(viewport=DESKTOP)
+    await page.goto(copy.as_uri())
+    tile = await page.locator("#figures .card").first.locator("dd").all_inner_texts()
+    assert tile == ["96.0 %", "of the release, version 1; version 2 has 9.0 %"]
+    assert len((await page.locator("#plot polyline.loss").get_attribute("points") or "").split()) == 2
+    assert await page.locator("#plot .new-run").count() == 1
+    await page.locator("#plot > div").press("ArrowLeft")
+    assert "held-out loss 2.5\nnew settings: learning_rate = 50" in await page.locator("#tip").inner_text()
     await page.close()

@@ -25,7 +25,8 @@ def test_open_round_headline_shows_awaited_devices_and_time_left() -> None:
     missing = (MissingAnswer(member="d-07", site="north", until=NOW + 60_000),)
     found = said("collecting", accepted=7, expected=8, deadline=NOW + 200_000, made=1, rounds=8, missing=missing)
     assert (found.title, found.run) == ("Round 7", "2 of 8 in this run")
-    assert found.doing == "7 of 8 devices answered · 3 min 20 s left"
+    assert found.doing == "7 of 8 devices answered"
+    assert said("collecting", deadline=NOW + 200_000).doing == "Devices are training · deadline in 3 min 20 s"
     assert found.waits == "Waiting for d-07 (north), at most 1 min 0 s more"
     assert (STAGES[found.stage], found.part) == ("Devices train", 7 / 8)
 

@@ -1,0 +1,82 @@
+"""Show and accept the names of devices in commands."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Container, Sequence
+from pathlib import Path
+
+from fleetfed.cli.control import ask, operator_config
+from fleetfed.sdk.client.hub import Hub
+from fleetfed.sdk.client.names import ask_names, resolve
+from fleetfed.shared.control.commands import ListGateways, ShowMember
+from fleetfed.shared.control.errors import NoAnswerError, RejectedError
+from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.system import console
+from fleetfed.shared.trust.admission import DEVICE_PREFIX
+from fleetfed.shared.trust.device_names import looks_like_id
+from fleetfed.shared.wire.hub import DeleteName
+
+
+def names_to_show(config: Path) -> dict[str, str]:
+    """Return the devices' names by ID. If the hub fails, print a warning and return none."""
+    try:
+        return ask_names(operator_config(config))
+    except FleetFedError as error:
+        console.print_lines(f"warning: the names of devices are not available: {error}", file=sys.stderr)
+        return {}
+
+
+def to_ids(texts: Sequence[str], config: Path | None, *, known: Container[str] = ()) -> tuple[str, ...]:
+    """Replace the names of devices by their IDs. The hub is not asked about IDs, so it cannot redirect them.
+
+    Args:
+        texts: A command's arguments.
+        config: ``operator.toml``; None if there is none.
+        known: The IDs of other members.
+
+    Raises:
+        ConfigError: A name is ambiguous.
+        NoAnswerError: The hub did not answer.
+    """
+    unknown = [text for text in texts if text not in known and not looks_like_id(text)]
+    if config is None or not unknown:
+        return tuple(texts)
+    try:
+        names = ask_names(operator_config(config))
+    except NoAnswerError as error:
+        raise NoAnswerError(f"cannot look up the name {unknown[0]}: {error}. An ID works without the hub") from error
+    return tuple(resolve(text, names) if text in unknown else text for text in texts)
+
+
+def to_member_id(text: str, config: Path, *, timeout: float) -> str:
+    """Return the ID for an ID or a name. The IDs that the coordinator knows win. Errors are as `to_ids` and `ask`."""
+    if looks_like_id(text) or not operator_config(config).hub:
+        return text
+    try:
+        return ask(config, ShowMember(id=text), timeout=timeout).id
+    except RejectedError as error:
+        if error.label != "no_such_member":
+            raise
+    quarantined = ask(config, ListGateways(limit=1), timeout=timeout).quarantined
+    if any(row.device == text for row in quarantined):
+        return text
+    (device,) = to_ids([text], config)
+    # As an ID, a mistyped or deleted name would end up in the quarantine list and the audit log, which viewers read.
+    if device == text:
+        raise RejectedError("no_such_member", f"{text} is not a known ID or name. See `fleetfed fleet devices`.")
+    return device
+
+
+def delete_name(device: str, config: Path) -> bool:
+    """Delete a device's name at the hub, if there is one. If that fails, print a warning and return False."""
+    try:
+        hub = Hub.find(config)
+        if hub is not None and device.startswith(DEVICE_PREFIX):
+            hub.ask(DeleteName(id=device))
+    except FleetFedError as error:
+        console.print_lines(
+            f"warning: the name of {device} was not deleted: {error}. Repeat the command.", file=sys.stderr
+        )
+        return False
+    return True

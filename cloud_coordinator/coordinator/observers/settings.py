@@ -1,0 +1,55 @@
+"""Mark the round at which a run with other settings began."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.control.tables import Table, to_table
+
+_DOCUMENT: Final = "last_settings"
+_MOST_SETTINGS: Final = 6
+_MOST_CHARACTERS: Final = 80
+
+
+@dataclass(kw_only=True, eq=False)
+class SettingsObserver(Observer):
+    """Compares each training round's settings with those of the one before, except for the number of rounds."""
+
+    context: Context
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Add the changed settings to the round's row."""
+        if not result.record.trains:
+            return Findings()
+        settings = _flatten(to_table(result.config))
+        del settings["rounds"]
+        # Defaults are not stored, so a setting that an upgrade adds is not a change.
+        defaults = _flatten(to_table(RoundConfig()))
+        chosen = {name: value for name, value in settings.items() if value != defaults.get(name)}
+        stored = self.context.store.document(_DOCUMENT)
+        before = json.loads(stored) if stored else None
+        if chosen == before:
+            return Findings()
+        self.context.store.put_document(_DOCUMENT, json.dumps(chosen).encode())
+        if before is None:
+            return Findings()
+        names = sorted(name for name in {*chosen, *before} if chosen.get(name) != before.get(name))
+        changes = [f"{name} = {settings.get(name, 'null')}"[:_MOST_CHARACTERS] for name in names]
+        return Findings(report={"changed_settings": changes[:_MOST_SETTINGS]})
+
+
+def _flatten(table: Table, prefix: str = "") -> dict[str, str]:
+    """Return each value as text, by its dotted name."""
+    flat: dict[str, str] = {}
+    for name, value in table.items():
+        if isinstance(value, dict):
+            flat |= _flatten(value, f"{prefix}{name}.")
+        else:
+            flat[prefix + name] = json.dumps(value, default=str)
+    return flat

@@ -1,0 +1,65 @@
+"""Look up the names of devices. Only the hub stores them, and it tells only operators of the whole fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from heapq import nsmallest
+from typing import Final
+
+from fleetfed.sdk.client.control import OperatorConfig
+from fleetfed.sdk.client.hub import Hub
+from fleetfed.shared.control.access import controls_fleet
+from fleetfed.shared.control.commands import MAX_NAMED, ListDevices
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.admission import DEVICE_PREFIX
+from fleetfed.shared.trust.device_names import looks_like_id, safe_name
+from fleetfed.shared.wire.hub import ListNames
+
+_TIMEOUT: Final = 5.0
+_CANDIDATES: Final = 20
+
+
+def ask_names(config: OperatorConfig) -> dict[str, str]:
+    """Return the devices' names by ID; none without a hub, or for a role that gets none. Errors are as `Hub.ask`."""
+    if not config.hub:
+        return {}
+    hub = Hub(config, timeout=_TIMEOUT)
+    if not controls_fleet(hub.identity.certificate):
+        return {}
+    # A stolen hub must not make a name stand for a server or an operator.
+    listed = hub.ask(ListNames()).names
+    return {device: safe_name(name) for device, name in listed.items() if device.startswith(DEVICE_PREFIX)}
+
+
+def resolve(text: str, names: Mapping[str, str]) -> str:
+    """Return the ID of the device with this name, in any case. Return an ID or an unknown name unchanged.
+
+    Raises:
+        ConfigError: Several devices have this name.
+    """
+    if looks_like_id(text):
+        return text
+    candidates = sorted(device for device, name in names.items() if name.lower() == text.lower())
+    if len(candidates) > 1:
+        listed = ", ".join(candidates[:_CANDIDATES])
+        if len(candidates) > _CANDIDATES:
+            listed += " and others"
+        raise ConfigError(
+            f"{len(candidates)} devices are named {text}: {listed}. Nothing was changed. Compare them with "
+            "`fleetfed members`, and specify an ID"
+        )
+    return candidates[0] if candidates else text
+
+
+def search_names(query: ListDevices, names: Mapping[str, str]) -> tuple[ListDevices, str]:
+    """Return a query whose search also finds devices by name, and a warning if it cannot find all of them."""
+    if not query.search:
+        return query, ""
+    wanted = query.search.lower()
+    found = [device for device, name in names.items() if wanted in name.lower()]
+    closest = nsmallest(MAX_NAMED, found, key=lambda device: (len(names[device]), device))
+    warning = ""
+    if len(found) > MAX_NAMED:
+        warning = f"{len(found):,} names match, but only {MAX_NAMED:,} are included. Search for more of the name."
+    return replace(query, named=tuple(closest)), warning

@@ -1,0 +1,28 @@
+"""A name is untrusted text."""
+
+from __future__ import annotations
+
+import pytest
+
+from fleetfed.shared.trust.admission import label_of
+from fleetfed.shared.trust.device_names import safe_name
+
+
+@pytest.mark.parametrize(
+    ("claimed", "shown"),
+    [
+        ("", ""),
+        ("Till 17.shop", "Till 17.shop"),
+        ("\x1b[2Ja\n`b`\u202e", "__2Ja _b__"),
+        ("\u0501-07", "_-07"),
+        (" D-07", "name:D-07"),
+        ("12345", "name:12345"),
+        (label_of(7), f"name:{label_of(7)}"),
+        ("--undo", "name:--undo"),
+        ("Alice", "name:Alice"),
+        ("1" * 64 + "x", "name:" + "1" * 59),
+    ],
+)
+def test_a_name_is_plain_short_and_unlike_any_id(claimed: str, shown: str) -> None:
+    assert safe_name(claimed, {"alice"}) == shown
+    assert safe_name(shown, {"alice"}) == shown
