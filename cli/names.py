@@ -46,7 +46,13 @@ def to_ids(texts: Sequence[str], config: Path | None, *, known: Container[str] =
         names = ask_names(operator_config(config))
     except NoAnswerError as error:
         raise NoAnswerError(f"cannot look up the name {unknown[0]}: {error}. An ID works without the hub") from error
-    return tuple(resolve(text, names) if text in unknown else text for text in texts)
+    ids = []
+    for text in texts:
+        member = resolve(text, names) if text in unknown else text
+        if member != text:
+            console.print_lines(f"{text} is {member}.", file=sys.stderr)
+        ids.append(member)
+    return tuple(ids)
 
 
 def to_member_id(text: str, config: Path, *, timeout: float) -> str:

@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if "config" in options and options.config is None:
             options.config = _joined_settings()
-            if not os.geteuid() and (layout.CONFIG / "device").is_dir():
+            if command in (_check, _status) and not os.geteuid() and (layout.CONFIG / "device").is_dir():
                 _continue_in_sandbox(options, arguments)
         return command(options)
     except ConfigError as error:
@@ -195,12 +195,11 @@ def _parser() -> argparse.ArgumentParser:
         "consent to taking part in rounds, and end a pause",
         "example: fleetfed-device resume --config device.toml",
     )
-    for command in (pause, resume):
-        command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
-    for command in (check, status):
+    for command in (check, status, pause, resume):
         command.add_argument(
             "--config", type=Path, metavar="FILE", help="path to device.toml (default: that of the joined device)"
         )
+    for command in (check, status):
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
     renew = add("renew", _renew, "renew the device certificate", _RENEW)
@@ -309,8 +308,7 @@ def _reject_root(directory: Path, action: str) -> None:
     """Raise `ConfigError` if this process is root, and another account controls the directory."""
     if owner := other_owner(directory):
         raise ConfigError(
-            f"root must not {action}, which another account controls. Run `sudo fleetfed join`, or this command with "
-            f"`sudo -u '#{owner.st_uid}'`"
+            f"root must not {action}, which another account controls. Run this command with `sudo -u '#{owner.st_uid}'`"
         )
 
 
@@ -339,21 +337,31 @@ def _future_time(text: str) -> int:
     return at
 
 
-def _pause(options: argparse.Namespace) -> int:
+def _load_for_consent(path: Path) -> DeviceConfig:
     from fleetfed.device import config
+
+    if path.absolute().is_relative_to(layout.CONFIG):
+        # Relative paths start in the device's own directory. From here, a pause would have no effect.
+        path = layout.DEVICE_SETTINGS
+    _reject_root(path.absolute().parent, f"use the settings in {path}")
+    settings = config.load(path)
+    _reject_root(settings.consent_file.parent, f"write to {settings.consent_file.parent}")
+    return settings
+
+
+def _pause(options: argparse.Namespace) -> int:
     from fleetfed.device.participation import consent
 
-    settings = config.load(options.config)
+    settings = _load_for_consent(options.config)
     consent.pause(settings.consent_file, until=options.until)
     console.print_lines(f"paused: {_why_paused(settings)}")
     return 0
 
 
 def _resume(options: argparse.Namespace) -> int:
-    from fleetfed.device import config
     from fleetfed.device.participation import consent
 
-    consent.resume(config.load(options.config).consent_file, now=unix_ms())
+    consent.resume(_load_for_consent(options.config).consent_file, now=unix_ms())
     print("resumed: the device may take part in rounds")
     return 0
 

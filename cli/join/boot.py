@@ -24,7 +24,7 @@ def start_services(*, is_boot: bool) -> int:
     failed = False
     for name in SERVERS_AND_DEVICE:
         service = systemd.local_service(name)
-        if is_boot and systemd.has_unit(service):
+        if is_boot and systemd.was_started(service):
             # This is a retry for another service, and the owner may have stopped this one since.
             continue
         try:

@@ -210,7 +210,7 @@ def _upgrade(
 
     def start_new() -> upgrade.Outcomes:
         outcomes, _ = _start(options, installations, changes)
-        return {service.name: outcome for service, outcome in outcomes.items()}
+        return {service.name: outcome for service, outcome in (outcomes | damaged).items()}
 
     def start_old(is_patient: bool) -> upgrade.Outcomes:
         waiting = [f"--timeout={options.timeout}", f"--soak={options.soak}"] if is_patient else ["--timeout=0"]

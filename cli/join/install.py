@@ -163,6 +163,11 @@ class Installation:
             return True
         if service.name == "device":
             restored = self._repair_device(record)
+            if record.name and not self._config.share_name:
+                console.print_lines(
+                    "warning: operators already know this device's name. Only `fleetfed fleet withdraw` deletes it.",
+                    file=sys.stderr,
+                )
         for name in restored:
             console.print_lines(f"Restored {service.directory / str(name)}.", file=sys.stderr)
         self._check_intact()

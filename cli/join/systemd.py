@@ -31,6 +31,7 @@ from fleetfed.shared.system.files import other_owner, write_atomic
 
 _UNITS: Final = Path("/run/systemd/system")
 """Units last for one boot; `boot` explains why."""
+_STARTED: Final = Path("/run/fleetfed-started")
 _PERMANENT_UNITS: Final = Path("/etc/systemd/system")
 _SETTLE: Final = 10.0
 """Seconds for which a connected service may still wait for the fleet's retained messages."""
@@ -122,9 +123,9 @@ def enable_boot(*, replace: bool) -> None:
     _run("systemctl", "enable", path.name)
 
 
-def has_unit(service: LocalService) -> bool:
-    """Return whether the service's unit has been written since the boot."""
-    return (_UNITS / f"{service.account}.service").exists()
+def was_started(service: LocalService) -> bool:
+    """Return whether `start` has succeeded for the service since the boot."""
+    return (_STARTED / service.name).exists()
 
 
 def is_masked(service: LocalService) -> bool:
@@ -180,6 +181,7 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     if changed and path.exists():
         _run("systemctl", "stop", name)
     start_unit(name, text)
+    write_atomic(_STARTED / service.name, b"")
     return changed
 
 

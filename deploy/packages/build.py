@@ -64,7 +64,7 @@ def build_libraries(name: str, architecture: str, out: Path, *, fast: bool = Fal
         if name == "runtime":
             _add_interpreter(draft, architecture)
             # Python reads these files in alphabetical order, so the owner's libraries replace none of the locked ones.
-            # Root ignores them: whoever can write to the data partition must not gain root.
+            # Root ignores them, because a copied directory often still belongs to a user.
             _write(site / "owner.pth", f"import os, sys; os.geteuid() and sys.path.append('{layout.LIBRARIES}')\n")
         else:
             draft.fields["Depends"] = f"fleetfed-{catalog.base_of(name)}"

@@ -564,7 +564,10 @@ class DeviceRuntime:
     def _on_release_state(self, release: ReleaseState) -> None:
         """Report which version applications use, and why it is not the latest."""
         # A calibration alone must cause no message: its time would show when a label or a machine was added.
-        if (release.version, release.held_back) != (self._status.release.version, self._status.release.held_back):
+        before = self._status.release
+        has_changed = (release.version, release.held_back) != (before.version, before.held_back)
+        # Even a redacted report would show by its time whether the device has held a release back.
+        if has_changed and self._disclosure.allowed is Disclosure.CONTENT:
             self._telemetry.report_soon()
         self._status.release = release
         self._status.mark_changed()

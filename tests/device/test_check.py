@@ -96,9 +96,12 @@ def test_trial_reports_the_error_of_a_trainer_that_also_prints(
 
 
 @pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
-def test_root_does_not_run_the_settings_of_another_account(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("command", ["check", "pause", "resume"])
+def test_root_does_not_run_the_settings_of_another_account(
+    command: str, directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     os.chown(directory, 4242, 4242)
-    assert run("check", "--config", directory / "device.toml") == 2
+    assert run(command, "--config", directory / "device.toml") == 2
     assert "sudo -u '#4242'" in capsys.readouterr().err
 
 

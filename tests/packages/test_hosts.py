@@ -266,7 +266,7 @@ def test_power_cut_during_an_upgrade_leaves_a_release_that_trains(kind: str, mom
 
 
 def test_masked_service_stays_off_after_a_boot() -> None:
-    BOARD.shell("systemctl mask --now fleetfed-device; rm /run/systemd/system/fleetfed-device.service")
+    BOARD.shell("systemctl mask --now fleetfed-device; rm -r /run/fleetfed-started")
     BOARD.shell("systemctl start --wait fleetfed; ! systemctl is-active fleetfed-device")
     BOARD.shell("systemctl unmask fleetfed-device; fleetfed join --start")
 

@@ -139,9 +139,12 @@ def test_the_received_release_does_not_reveal_a_holdback(
     publish(site, latest, release_of(latest, decided=2), blobs=blobs)
     wait_received(site, 2)
     before = site.runtime._presence.content()
+    reports: list[None] = []
+    monkeypatch.setattr(site.runtime._telemetry, "report_soon", lambda: reports.append(None))
     may_check.set()
     site.wait_status(lambda s: s["release"]["held_back"] if holds_back else s["release"]["version"] == 2)
     assert site.runtime._presence.content() == before
+    assert not reports
 
     # After a restart, no manifest names the release.
     stop()
