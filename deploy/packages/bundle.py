@@ -101,7 +101,8 @@ def _fetch(path: str, sha256: str) -> Path:
         with zipfile.ZipFile(download) as archive:
             for name in archive.namelist():
                 if name.endswith(".tar.zst"):
-                    with zstandard.open(archive.open(name)) as stream, tarfile.open(fileobj=stream, mode="r|") as tar:
+                    packed = archive.extract(name, directory)
+                    with zstandard.open(packed) as stream, tarfile.open(fileobj=stream, mode="r|") as tar:
                         tar.extractall(content)  # noqa: S202 - its hash is pinned
         content.rename(unpacked)
     return unpacked

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             for host in HOSTS:
                 host.down()
             run("docker", "network", "rm", NETWORK, check=False)
+            run("docker", "volume", "rm", KIOSK.container, check=False)
             run("docker", "image", "rm", KIOSK.container, check=False)
 
 
@@ -84,6 +86,8 @@ def assert_trains() -> None:
     before = operator("round status")["round"]
 
     def has_committed() -> bool:
+        # Each command costs a second of CPU time, which the devices need.
+        time.sleep(5)
         history = operator("round status")["history"]
         return any(each["round"] > before and each["outcome"] == "committed" for each in history)
 
@@ -133,7 +137,8 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
     assert "Mount a writable partition" in KIOSK.shell(f"! {join} 2>&1")
     assert "is in memory" in KIOSK.shell(f"mount -t tmpfs none {STATE}; ! {join} 2>&1")
 
-    partition = f"--volume={packages.with_name('partition')}:{STATE}"
+    run("docker", "volume", "rm", "--force", KIOSK.container)
+    partition = f"--volume={KIOSK.container}:{STATE}"
     KIOSK.up(KIOSK.container, packages, "--read-only", partition)
     assert KIOSK.shell(join).endswith(": connected")
     # As after an A/B update, the whole system is new.
