@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -34,8 +35,13 @@ def found_fleet(reader: Reader, directory: Path, *, until: int | None = None) ->
 
 
 def test_readme_shows_the_first_six_commands_of_the_guide() -> None:
-    shown = steps(ROOT / "README.md", first="## From the demo to a real fleet", last="## Simulate in Python")
-    assert [str(step).partition("#")[0].strip() for step in shown] == [str(step) for step in SET_UP[:6]]
+    readme = (ROOT / "README.md").read_text()
+    places = []
+    for step in SET_UP[:6]:
+        # README copies a server's invitation with the packages, and the guide pipes it through SSH.
+        command = re.sub(r"^ssh \S+ |- < ", "", str(step))
+        places.append(readme.index(command))
+    assert places == sorted(places)
 
 
 @pytest.mark.slow

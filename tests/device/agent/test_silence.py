@@ -1,4 +1,4 @@
-"""An idle device notices that its broker has cut it off without closing the connection."""
+"""Covers how an idle device notices that its broker has cut it off without closing the connection."""
 
 from __future__ import annotations
 
