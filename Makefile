@@ -48,11 +48,15 @@ dev: $(VENV)/.dev ## Set up .venv for development
 
 .PHONY: test
 test: $(VENV)/.dev ## Run the default tests
-	$(BIN)/python -m pytest $(PARALLEL)
+	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
 
 .PHONY: test-fresh
 test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; needs Debian's mmdebstrap
 	tests/fresh.sh
+
+.PHONY: test-rest
+test-rest: ## After test-fresh, run the default tests that it skipped, which need root or other programs
+	$(MAKE) test ARGS=--skip-passed=runs/test-all/test-fresh.xml
 
 .PHONY: coverage
 coverage: $(VENV)/.dev ## Run the default tests, and report the branch coverage of the product
@@ -97,7 +101,7 @@ brokers: ## Unpack RabbitMQ and NATS, which slow tests need, into .brokers; SUIT
 	if command -v apt-get >/dev/null; then $(MAKE) brokers; fi
 
 .PHONY: test-all
-test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to runs/test-all.txt; SUITES="lint test" repeats some
+test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to runs/test-all.txt; SUITES="lint docs" repeats some
 	.ci/packages
 	$(BIN)/python tests/run_all.py $(SUITES)
 

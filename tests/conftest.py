@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 from hypothesis import settings
@@ -99,8 +100,31 @@ def _empty_user_config() -> Iterator[None]:
         yield
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Where several workers share the tests, begin with the dear ones: one at the end would keep the others waiting."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--skip-passed", type=Path, metavar="REPORT", help="deselect what has passed in a JUnit report")
+
+
+def _deselect_passed(config: pytest.Config, items: list[pytest.Item], report: Path) -> None:
+    passed = set()
+    for case in ElementTree.parse(report).iter("testcase"):
+        if not any(child.tag in ("skipped", "failure", "error") for child in case):
+            passed.add((case.get("classname"), case.get("name")))
+    kept, deselected = [], []
+    for item in items:
+        file, _, name = item.nodeid.partition("::")
+        if (file.removesuffix(".py").replace("/", "."), name) in passed:
+            deselected.append(item)
+        else:
+            kept.append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = kept
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    report = config.getoption("--skip-passed")
+    if report is not None and report.exists():
+        _deselect_passed(config, items, report)
+    # A slow test at the end would keep the other workers waiting.
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: not item.nodeid.removeprefix("tests/").startswith(_DEAR))
 

@@ -3,6 +3,7 @@
 # of the source. mmdebstrap creates the system in a temporary directory, and removes it afterward.
 set -eu
 cd "$(dirname "$0")/.."
+rm -f runs/test-all/test-fresh.xml
 command -v mmdebstrap >/dev/null || {
     echo "cannot create a bare Debian: mmdebstrap is missing. Run: sudo apt install mmdebstrap" >&2
     exit 1

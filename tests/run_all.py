@@ -28,7 +28,7 @@ LOGS: Final = ROOT / "runs" / "test-all"
 CHECKS: Final = ("lint", "types", "docs")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
-    (*CHECKS, "test", "test-slow", "test-fresh"),
+    (*CHECKS, "test-fresh", "test-rest", "test-slow"),
     ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch"),
     ("test-containers", "test-kubernetes", "test-ansible", "test-packages", "test-converters"),
 )
