@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import importlib.util
 import sys
+from typing import Final
 
 from fleetfed.shared.system import extras
+from fleetfed.shared.version import VERSION
+
+_MEMBER_HELP: Final = """\
+usage: fleetfed join [INVITATION] [options]
+
+See `fleetfed join --help`, and `fleetfed-device --help` or `fleetfed-gateway --help`.
+For the operator's commands, {install}."""
 
 
 def main() -> None:
@@ -14,6 +23,12 @@ def main() -> None:
         from fleetfed.cli.join import command
 
         sys.exit(command.main(sys.argv[2:]))
+    if sys.argv[1:] == ["--version"]:
+        print(f"fleetfed, version {VERSION}")
+        return
+    if sys.argv[1:] in ([], ["-h"], ["--help"]) and importlib.util.find_spec("click") is None:
+        print(_MEMBER_HELP.format(install=extras.how_to_install("coordinator")))
+        return
     with extras.run_program("fleetfed", "coordinator"):
         from fleetfed.cli.app import main as run
 

@@ -183,7 +183,7 @@ def devices(
                 row.release or "-",
                 " ".join(f"{name}={value}" for name, value in row.labels.items()),
                 row.version or "-",
-                output.when(row.heard or row.since),
+                output.when(max(row.heard or 0, row.since or 0)),
                 row.software,
             )
             for row in rows

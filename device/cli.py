@@ -85,6 +85,7 @@ def _joined_settings() -> Path:
     """Return the ``device.toml`` that `fleetfed join` has written."""
     path = layout.DEVICE_SETTINGS
     if not os.path.isdir(path.parent):
+        layout.reject_prepared_image()
         raise ConfigError(f"no device has joined in {layout.STATE}. Run `fleetfed join`, or pass --config FILE")
     if not os.access(path.parent, os.R_OK):
         raise ConfigError(f"cannot read {path.parent}: permission denied. Run this command with sudo")

@@ -23,7 +23,7 @@ from fleetfed.shared import config
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import user_operator_file
 from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError
-from fleetfed.shared.system import console
+from fleetfed.shared.system import console, layout
 from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.trust.invitation import PREFIX, Invitation, parse_invitation
 
@@ -53,6 +53,8 @@ def main(arguments: Sequence[str]) -> int:
 def _check(options: argparse.Namespace) -> int:
     if options.upgrade_from or options.soak:
         raise ConfigError("--check cannot be combined with --upgrade-from or --soak")
+    if options.dir is None and os.geteuid() and os.path.isdir(layout.CONFIG):
+        raise ConfigError("only root can read the records of this machine's services. Use sudo")
     outcomes = {}
     for each in _services(options, None):
         problem = each.problem()
@@ -277,6 +279,8 @@ def _services(options: argparse.Namespace, invitation: Invitation | None) -> lis
     else:
         names = ["device"]
     if not names:
+        if options.dir is None:
+            layout.reject_prepared_image()
         raise ConfigError(
             f"this machine has not joined a fleet. Pass the output of `fleetfed invite`, or set {VARIABLE}"
         )

@@ -15,7 +15,6 @@ from fleetfed.shared.system.files import DISK, write_atomic
 from fleetfed.shared.trust.invitation import Invitation
 
 INVITATION: Final = layout.CONFIG / "device.invitation"
-_SETTINGS: Final = layout.CONFIG / "first-boot.toml"
 _USE_TPM: Final = layout.CONFIG / "first-boot.tpm"
 
 
@@ -26,14 +25,14 @@ def prepare(invitation: Invitation, settings: Table, *, tpm: bool) -> None:
     else:
         _USE_TPM.unlink(missing_ok=True)
     write_atomic(INVITATION, invitation.to_text().encode(), mode=0o600)
-    write_atomic(_SETTINGS, toml_text.dumps({"device": settings}).encode(), mode=0o600)
+    write_atomic(layout.FIRST_BOOT, toml_text.dumps({"device": settings}).encode(), mode=0o600)
 
 
 def start_if_prepared() -> None:
     """Start the unit that joins, unless it has done its job."""
-    if _SETTINGS.exists():
+    if layout.FIRST_BOOT.exists():
         arguments = ["--tpm"] if _USE_TPM.exists() else []
-        systemd.start_unit("fleetfed-join", render_first_boot(INVITATION, _SETTINGS, arguments))
+        systemd.start_unit("fleetfed-join", render_first_boot(INVITATION, layout.FIRST_BOOT, arguments))
 
 
 def erase_invitation() -> None:

@@ -7,6 +7,7 @@ Every package unpacks into ``/opt/fleetfed/unpacked``, from which nothing runs.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -93,6 +94,9 @@ def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> 
     file = out / f"fleetfed_{version}_all.deb"
     with _package(file, "federated learning for fleets of IoT devices over MQTT", fast=fast) as draft:
         _add_wheel(source, draft.release / _SITE)
+        # Operators must be able to tell two builds apart during a rollout.
+        module = draft.release / _SITE / "fleetfed/shared/version.py"
+        module.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', module.read_text()))
         # Servers compile these when they install, which saves each device a third of an upgrade's download.
         bundle.compile_sources(draft.release, exclude="/site-packages/fleetfed/(cloud_coordinator|models|sdk)/")
         _write(draft.release / "parts/code", f"{file.stem}\n")

@@ -47,7 +47,7 @@ def resolve(text: str, names: Mapping[str, str]) -> str:
             listed += " and others"
         raise ConfigError(
             f"{len(candidates)} devices are named {text}: {listed}. Nothing was changed. Compare them with "
-            "`fleetfed members`, and specify an ID"
+            "`fleetfed members`, and specify an ID. A revoked device keeps its name until `fleetfed fleet withdraw`"
         )
     return candidates[0] if candidates else text
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import platform
-import re
 import shutil
 import tempfile
 from pathlib import Path
@@ -40,8 +39,6 @@ def code_package(version: str, out: Path, fault: str = "") -> Path:
                 shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
             else:
                 shutil.copy(ROOT / name, source)
-        path = source / "shared" / "version.py"
-        path.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', path.read_text()))
         if fault:
             name, line = FAULTS[fault]
             with (source / name).open("a") as file:

@@ -115,6 +115,12 @@ def test_device_without_python_connects_with_two_commands() -> None:
     assert BOARD.shell(f"fleetfed join {invite()} --data /packages/1.npz").endswith(": connected")
 
 
+def test_device_shows_its_version_and_help_without_the_operators_libraries() -> None:
+    assert BOARD.shell("fleetfed --version") == "fleetfed, version 1.0"
+    assert "fleetfed join" in BOARD.shell("fleetfed --help")
+    assert "Use sudo" in BOARD.shell("! runuser -u nobody -- fleetfed join --check 2>&1")
+
+
 def test_runtime_lists_what_it_bundles_with_versions_and_licenses() -> None:
     listed = BOARD.shell("cat /usr/share/doc/fleetfed-runtime/copyright")
     for name, license in (("python", "Python"), ("openssl", "Apache"), ("numpy", "BSD"), ("ai.edge.litert", "Apache")):
@@ -140,6 +146,8 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
     run("docker", "volume", "rm", "--force", KIOSK.container)
     partition = f"--volume={KIOSK.container}:{STATE}"
     KIOSK.up(KIOSK.container, packages, "--read-only", partition)
+    assert "will join when it boots" in KIOSK.shell(f"{join} --first-boot; ! fleetfed-device status 2>&1")
+    KIOSK.shell(f"rm -r {STATE}/config")
     assert KIOSK.shell(join).endswith(": connected")
     # As after an A/B update, the whole system is new.
     KIOSK.up(KIOSK.container, packages, "--read-only", partition)
