@@ -142,12 +142,16 @@ def test_arm_packages_train_with_only_their_own_libraries(tmp_path: Path, arch: 
         subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
     python = tmp_path / "opt/fleetfed/unpacked/bin/python3"
     qemu, program = "qemu-aarch64", python
+    environment = {}
     if arch == "armhf":
         qemu, program = "qemu-arm", system / python.readlink().relative_to("/")
+        # QEMU does not redirect the statx of 32-bit programs, so Debian's directories need their real paths.
+        debian = (python.parents[1] / "lib/python3.11/site-packages/debian.pth").read_text().strip()
+        environment = {"PYTHONHOME": f"{system}/usr", "PYTHONPATH": f"{system}{debian}"}
     data = Path(__file__).parents[2] / "deploy/compose/digits/1.npz"
     (tmp_path / "device.toml").write_text(f'[data]\npath = "{data}"\n')
     emulated = [str(each) for each in (system.parent / "qemu/usr/bin" / qemu, "-L", system, "-0", python, program)]
     imports = "import bz2, ctypes, lzma, sqlite3, ssl, fleetfed.cli.join.command, fleetfed.gateway.runtime"
-    subprocess.run([*emulated, "-c", imports], env={}, cwd=tmp_path, check=True)
+    subprocess.run([*emulated, "-c", imports], env=environment, cwd=tmp_path, check=True)
     check = ["-m", "fleetfed.device", "check", "--config=device.toml", f"--model={unpack('digits', tmp_path)}"]
-    assert "step" in subprocess.check_output([*emulated, *check], env={}, cwd=tmp_path, text=True)
+    assert "step" in subprocess.check_output([*emulated, *check], env=environment, cwd=tmp_path, text=True)
