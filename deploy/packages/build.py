@@ -95,8 +95,8 @@ def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> 
     with _package(file, "federated learning for fleets of IoT devices over MQTT", fast=fast) as draft:
         _add_wheel(source, draft.release / _SITE)
         # Operators must be able to tell two builds apart during a rollout.
-        module = draft.release / _SITE / "fleetfed/shared/version.py"
-        module.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', module.read_text()))
+        stamped = draft.release / _SITE / "fleetfed/shared/version.py"
+        stamped.write_text(re.sub(r'VERSION = ".*"', f'VERSION = "{version}"', stamped.read_text()))
         # Servers compile these when they install, which saves each device a third of an upgrade's download.
         bundle.compile_sources(draft.release, exclude="/site-packages/fleetfed/(cloud_coordinator|models|sdk)/")
         _write(draft.release / "parts/code", f"{file.stem}\n")
