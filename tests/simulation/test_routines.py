@@ -30,7 +30,8 @@ def test_dead_site_and_small_site_neither_train_nor_keep_delaying_rounds() -> No
 
 
 def test_small_fraction_invites_whole_cohorts_whose_updates_all_count() -> None:
-    report = live({"east": [always] * 8, "west": [always] * 5}, days=6, selection={"fraction": 0.3})
-    assert report.rounds == 6
+    # The smaller site is drawn in about a third of the rounds, so six rounds would miss it for one seed in fifteen.
+    report = live({"east": [always] * 8, "west": [always] * 5}, days=18, selection={"fraction": 0.3})
+    assert report.rounds == 18
     for site, cohort in zip(report.sites.values(), (6, 5), strict=True):
         assert site.trainings == site.counted.total() == cohort * len(site.days) > 0
