@@ -182,7 +182,7 @@ def build(
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
     from fleetfed.models import tflite_source, zoo
-    from fleetfed.models.builder.assembly import ON_DEVICE, scaled_on_device
+    from fleetfed.models.builder.assembly import ON_DEVICE, scaled_on_device, scaling_advice
     from fleetfed.models.sensors import description
 
     def tell(line: str) -> None:
@@ -215,8 +215,9 @@ def build(
         built = builder.build_from_source(source, y=_read_targets(data, targets), tell=tell, **given)
     if is_on_device:
         built = scaled_on_device(built)
-    elif built.card.is_detector and built.card.inputs[0].std:
-        tell("Note: the fleet's statistics hide faults if machines differ. For a detector, use --standardize device")
+    advice = scaling_advice(built.card)
+    if advice:
+        tell(f"Note: {advice}")
     model_file, card, notes = built.save(out), built.card, built.notes
     card_file = model_file.with_suffix(".card")
     facts: dict[str, object] = {

@@ -68,6 +68,7 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     Raises:
         ConfigError: The model cannot be read or built.
     """
+    from fleetfed.models.builder.assembly import scaling_advice
     from fleetfed.sdk.data.sources import DataSource
     from fleetfed.sdk.models import as_run, targets_of
     from fleetfed.shared.data.config import DataConfig
@@ -75,6 +76,9 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     data = None if validation is None else DataSource(DataConfig(path=validation))
     with imported(model, lambda: targets_of(data)) as source:
         run = as_run(source, data=data)
+    advice = scaling_advice(run.card)
+    if advice:
+        click.echo(f"Note: {advice}", err=True)
     files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
     if validation is not None:
         suffixes = [each.lower() for each in validation.suffixes if each.lower() in DATA_SUFFIXES]

@@ -67,7 +67,7 @@ def build(
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
             A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras
-            autoencoder of rows or windows, if ``y`` shows that the data has no targets.
+            autoencoder of rows or windows, if ``task`` or ``y`` shows that the data has no targets.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
             batch normalization.
         last_layers: For a .tflite: how many layers at the end learn. Defaults to all.

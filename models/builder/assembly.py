@@ -134,6 +134,19 @@ def with_default_scaling(built: BuiltModel) -> BuiltModel:
     return built
 
 
+def scaling_advice(card: ModelCard) -> str:
+    """Return a note for a possible detector of rows or windows that lacks `scaled_on_device`; else an empty string."""
+    first = card.inputs[0]
+    if not card.is_detector or card.scales_on_device:
+        return ""
+    remedy = "For a detector, use `fleetfed model build --standardize device`"
+    if first.std:
+        return f"the fleet's statistics hide faults if machines differ. {remedy}"
+    if len(first.shape) > 2 or first.scaling is Scaling.RAW:
+        return ""
+    return f"model {card.name} takes raw values, which hide faults if machines or channels differ in size. {remedy}"
+
+
 def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...]) -> ModelCard:
     """Return the card of a file whose frozen base has its own signature. See `Features` for the arguments."""
     from fleetfed.models.builder.signature_hash import signature_hash

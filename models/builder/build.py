@@ -97,7 +97,7 @@ def build(
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
-            scales a regression's output back. Without them, `with_default_scaling` applies if ``y`` is given.
+            scales a regression's output back. Without them, `with_default_scaling` applies.
         tell: called with each note of `check`, and at the start of each stage that may take minutes.
 
     Raises:
@@ -159,7 +159,7 @@ def build(
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = replace(assemble(data, card, flat, frozen), notes=notes)
-    return with_default_scaling(built) if y is not None and standardize is None else built
+    return with_default_scaling(built) if standardize is None else built
 
 
 def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:

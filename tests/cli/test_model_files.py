@@ -43,6 +43,15 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     assert "its .card file is missing" in call(capsys, "model", "build", "models/more.tflite")[1]["detail"]
 
 
+def test_build_and_init_warn_about_a_detector_until_devices_standardize_its_input(capsys) -> None:
+    Path("detector.tflite").write_bytes(encode(perceptron(6, 6).model))
+    for options, expected in (([], True), (["--standardize=device"], False)):
+        assert run(["model", "build", "detector.tflite", *options]) == 0
+        assert ("takes raw values" in capsys.readouterr().err) == expected
+        read_inputs("models/detector.tflite", None)
+        assert ("takes raw values" in capsys.readouterr().err) == expected
+
+
 def test_build_never_overwrites_the_original(capsys) -> None:
     code, said = call(capsys, "model", "build", "deployed.tflite", "--out", ".")
     assert (code, "would overwrite deployed.tflite" in said["detail"]) == (2, True)

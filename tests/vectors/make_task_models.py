@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import keras
 from keras import layers
 
 from fleetfed.models.builder.build import build
+from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.wire import compression
 
 
@@ -80,7 +82,11 @@ def main() -> None:
         keras.utils.set_random_seed(1)
         made = build(make(), name=make.__name__, task=task)
         path = Path(__file__).with_name(f"task_{make.__name__}.card")
-        path.write_bytes(made.card.encode())
+        card = made.card
+        if card.scales_on_device:
+            # Tests also need a detector that takes raw values, and derive the other kind from this one.
+            card = replace(card, inputs=(replace(card.inputs[0], scaling=Scaling.NONE),))
+        path.write_bytes(card.encode())
         path.with_suffix(".tflite.zst").write_bytes(compression.compress(made.data, level=19))
         print(path.name, made.card.task, path.with_suffix(".tflite.zst").stat().st_size)
 

@@ -110,6 +110,7 @@ def test_plain_autoencoder_detects_faults_of_unequal_machines_by_default(tmp_pat
     model.save(tmp_path / "net.keras")
     assert keras_source.build(str(tmp_path / "net.keras"), y=np.empty((4, 0))).card.inputs == run.card.inputs
     assert not fleetfed.build(tmp_path / "net.keras").card.scales_on_device
+    assert fleetfed.build(model, task="reconstruction").card.scales_on_device
     assert not fleetfed.build(model, y=normal + 1).card.scales_on_device
     model.train_on_batch(normal, normal)
     assert not fleetfed.simulate(model, devices, rounds=1).card.scales_on_device
