@@ -399,7 +399,9 @@ def _select_tasks(config: DeviceConfig, only: str | None) -> dict[str, tuple[str
 def _status(options: argparse.Namespace) -> int:
     from fleetfed.device import config
 
+    _reject_root(options.config.absolute().parent, f"use the settings in {options.config}")
     settings = config.load(options.config)
+    _reject_root(settings.state, f"read the status in {settings.state}")
     tasks = _each_task(settings, options, only_one=options.json)
     show = _healthy if options.healthy else partial(_show_status, paused=_why_paused(settings), as_json=options.json)
     return max(show(task.state / "status.json") for _, task in tasks)

@@ -96,7 +96,7 @@ def test_trial_reports_the_error_of_a_trainer_that_also_prints(
 
 
 @pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
-@pytest.mark.parametrize("command", ["check", "pause", "resume"])
+@pytest.mark.parametrize("command", ["check", "status", "pause", "resume"])
 def test_root_does_not_run_the_settings_of_another_account(
     command: str, directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
