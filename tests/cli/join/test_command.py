@@ -166,9 +166,15 @@ def test_join_without_systemd_tries_the_runtime_unless_it_is_root(
     Path("ai_edge_litert.py").write_text("open('imported', 'w'); raise ImportError('GLIBC_2.38 not found')")
     monkeypatch.setenv("PYTHONPATH", str(Path.cwd()), prepend=os.pathsep)
     is_root = not os.geteuid()
-    (device,) = hub.run(f"join {hub.invite()} --dir d", code=0 if is_root else 1)["services"]
+    command = f"join {hub.invite()} --dir d"
+    (device,) = hub.run(command, code=0 if is_root else 1)["services"]
     assert Path("imported").exists() != is_root
     assert "would run as root" in device["warning"] if is_root else "GLIBC_2.38" in device["problem"]
+
+    # After the repair, the same invitation still works, although it admits only one device.
+    Path("ai_edge_litert.py").unlink()
+    (repaired,) = hub.run(command)["services"]
+    assert (repaired["id"], repaired["problem"]) == (device["id"], "")
 
 
 def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
