@@ -28,7 +28,7 @@ from fleetfed.device.cli import _parser as device_parser
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.gateway.cli import make_parser as gateway_parser
 from fleetfed.gateway.config import GatewayConfig
-from fleetfed.gateway.round_state import RoundMachine
+from fleetfed.gateway.machine.round_state import RoundMachine
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared import errors
 from fleetfed.shared.data.config import DataConfig

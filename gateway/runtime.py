@@ -19,18 +19,18 @@ from functools import partial
 from typing import Any, Final, Self
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.config import GatewayConfig
-from fleetfed.gateway.coordinator_recovery import HeldMessages
-from fleetfed.gateway.executor import InstructionExecutor
-from fleetfed.gateway.journal import Journal, JournalContents
+from fleetfed.gateway.engine.executor import InstructionExecutor
+from fleetfed.gateway.engine.receiver import GatewayReceiver
+from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.machine.round_state import GatewayContext
+from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
-from fleetfed.gateway.receiver import GatewayReceiver
-from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.roster import RosterFile
-from fleetfed.gateway.round_state import GatewayContext
-from fleetfed.gateway.state_machine import GatewayMachine
-from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.publishing.bulletin import BulletinPublisher
+from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
+from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.gateway.storage.journal import Journal, JournalContents
+from fleetfed.gateway.storage.roster import RosterFile
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.machine import TimerFired

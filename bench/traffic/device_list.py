@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import random
 
-from fleetfed.gateway.device_list import RATE, DeviceListing
-from fleetfed.gateway.members import Members
+from fleetfed.gateway.members.device_list import RATE, DeviceListing
+from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.compression import compress
 from fleetfed.shared.wire.devices import DeviceOutcome

@@ -7,7 +7,7 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.newer_data import signed_with_limit
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.gateway.journal import fact_rows
+from fleetfed.gateway.storage.journal import fact_rows
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.topics import Broadcast

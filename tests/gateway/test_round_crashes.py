@@ -1,4 +1,4 @@
-"""Covers `gateway/round_state.py`. No order, repetition or crash changes a round's contributors or its sum."""
+"""Covers `gateway/machine/round_state.py`. No order, repetition or crash changes a round's contributors or its sum."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.round_state import (
+from fleetfed.gateway.machine.round_state import (
     GatewayContext,
     RoundMachine,
 )
-from fleetfed.gateway.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
+from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import MessageId

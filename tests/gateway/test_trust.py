@@ -1,6 +1,6 @@
 """Covers changes of the listed coordinators: plans of a removed one are void, also on disk.
 
-Covers gateway/state_machine.py and gateway/journal.py.
+Covers gateway/machine/state_machine.py and gateway/storage/journal.py.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.journal import Journal, forget_rows, lower_rows, round_rows
-from fleetfed.gateway.round_state import GatewayContext
-from fleetfed.gateway.state_machine import GatewayMachine, GatewayState
+from fleetfed.gateway.machine.round_state import GatewayContext
+from fleetfed.gateway.machine.state_machine import GatewayMachine, GatewayState
+from fleetfed.gateway.storage.journal import Journal, forget_rows, lower_rows, round_rows
 from fleetfed.shared.errors import RejectReason
 
 FLEET = SignedFleet()

@@ -20,9 +20,9 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.device import update
 from fleetfed.device.agent import runtime as device_runtime
 from fleetfed.device.round.events import SignUpdate
-from fleetfed.gateway import relay as gateway_relay
 from fleetfed.gateway import runtime as gateway_runtime
 from fleetfed.gateway.modes.secure import MaskedRules
+from fleetfed.gateway.publishing import relay as gateway_relay
 from fleetfed.shared.machine import Machine
 from fleetfed.shared.mqtt import fetcher, task_session
 from fleetfed.shared.node import service

@@ -10,8 +10,8 @@ import pytest
 
 from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
 from fleetfed.device.agent.runtime import DeviceRuntime
-from fleetfed.gateway.executor import InstructionExecutor
-from fleetfed.gateway.saved_round import RoundState
+from fleetfed.gateway.engine.executor import InstructionExecutor
+from fleetfed.gateway.round.saved_round import RoundState
 from tests.simulation.ops import (
     AbortRound,
     AdvanceTime,

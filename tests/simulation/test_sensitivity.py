@@ -18,13 +18,13 @@ from fleetfed.cloud_coordinator.coordinator.modes import plain as plain_updates
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.gateway import journal
+from fleetfed.gateway.engine.executor import InstructionExecutor
 from fleetfed.gateway.events import MemberMessage
-from fleetfed.gateway.executor import InstructionExecutor
+from fleetfed.gateway.machine.round_state import RoundMachine
+from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import MaskedRules
-from fleetfed.gateway.round_state import RoundMachine
-from fleetfed.gateway.state_machine import GatewayMachine
+from fleetfed.gateway.storage import journal
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.mqtt.retained import RetainedMessages

@@ -14,10 +14,10 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet, opened
 
+from fleetfed.gateway.machine.round_state import GatewayContext
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.select import rules_of
-from fleetfed.gateway.round_state import GatewayContext
-from fleetfed.gateway.saved_round import RoundState
+from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size

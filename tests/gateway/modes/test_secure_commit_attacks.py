@@ -13,7 +13,7 @@ from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway.modes.select import rules_of
-from fleetfed.gateway.saved_round import RoundState
+from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage

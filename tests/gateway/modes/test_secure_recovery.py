@@ -12,9 +12,9 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet, opened
 
-from fleetfed.gateway.journal import Journal
-from fleetfed.gateway.round_state import KEPT
-from fleetfed.gateway.saved_round import RoundState
+from fleetfed.gateway.machine.round_state import KEPT
+from fleetfed.gateway.round.saved_round import RoundState
+from fleetfed.gateway.storage.journal import Journal
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import Receipt

@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.bulletin import BulletinPublisher
-from fleetfed.gateway.coordinator_recovery import HeldMessages
-from fleetfed.gateway.executor import InstructionExecutor
-from fleetfed.gateway.journal import Journal
-from fleetfed.gateway.receiver import GatewayReceiver
-from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.round_state import GatewayContext, RoundMachine
-from fleetfed.gateway.state_machine import GatewayMachine
-from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.engine.executor import InstructionExecutor
+from fleetfed.gateway.engine.receiver import GatewayReceiver
+from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
+from fleetfed.gateway.machine.state_machine import GatewayMachine
+from fleetfed.gateway.publishing.bulletin import BulletinPublisher
+from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
+from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.gateway.storage.journal import Journal
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.retained import Payload

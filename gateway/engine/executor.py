@@ -1,0 +1,553 @@
+"""Execute the instructions of the gateway's state machines: store, add, sign and send."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from itertools import chain, islice
+from typing import Any, Final, TypeVar, assert_never
+
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.machine.round_state import RoundMachine
+from fleetfed.gateway.machine.state_machine import GatewayMachine
+from fleetfed.gateway.modes.base import Summation
+from fleetfed.gateway.publishing.bulletin import BulletinPublisher
+from fleetfed.gateway.publishing.upload import Connection, Upload, publish_frames
+from fleetfed.gateway.round.saved_round import RoundState
+from fleetfed.gateway.storage import journal as rows
+from fleetfed.gateway.storage.journal import Journal, JournalContents, Rows
+from fleetfed.shared.clock import ProcessorMeter
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.monitoring.counters import Counters
+from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
+from fleetfed.shared.trust.signer import SignedMessage, Signer
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.chunks import split
+from fleetfed.shared.wire.delta import encode_reply
+from fleetfed.shared.wire.devices import DeviceList
+from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_header
+from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
+from fleetfed.shared.wire.masking import Cosign
+from fleetfed.shared.wire.messages import NO_MESSAGE, Proposal, Receipt, Reveal
+from fleetfed.shared.wire.quarantine import encode_quarantine
+from fleetfed.shared.wire.results import Results, latest
+from fleetfed.shared.wire.revocations import revoked_header
+from fleetfed.shared.wire.selection import split_fraction
+from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+SMALL: Final = 1 << 18
+"""Most values of a model whose updates are decoded and added on the event loop; that takes a few milliseconds."""
+_FROM_ABOVE: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
+"""Reasons that are logged as warnings, since a whole site or a member then takes no part until an operator acts."""
+_DETAIL: Final = 500
+"""Most characters of a rejection's detail that are sent, however many tiers have added to it."""
+_EXPANDED: Final = 8
+"""Highest compression ratio of a device list; half of what receivers accept."""
+
+
+class InstructionExecutor:
+    """Executes instructions in order, and returns their results to the machine as events.
+
+    Args:
+        gateway: id of this gateway.
+        machine: gives the instructions and takes their results.
+        journal, writer: read and write the durable state.
+        worker: runs slow jobs.
+        signer: signs in the gateway's name.
+        below, above: connections to the gateway's site and upstream.
+        bulletin: publishes plans, cosignatures and results.
+        site, upstream: their topics.
+        chunk_below, chunk_above: bytes of data that fit into one message on each side, even a retained one.
+        tasks: how many tasks share the message with the device lists.
+        rejections: counts of rejected messages by reason.
+        randomness: returns the given number of unpredictable bytes.
+        clock: unix milliseconds.
+        on_round_over: called with the number of a round that is over.
+    """
+
+    def __init__(
+        self,
+        *,
+        gateway: str,
+        machine: GatewayMachine,
+        journal: Journal,
+        writer: JournalWriter,
+        worker: WorkQueue,
+        signer: Signer,
+        below: Connection,
+        above: Connection,
+        bulletin: BulletinPublisher,
+        site: SiteTopics,
+        upstream: SiteTopics,
+        rejections: Counters,
+        randomness: Callable[[int], bytes],
+        clock: Callable[[], int],
+        on_round_over: Callable[[int], None],
+        chunk_below: int = limits.CHUNK_DATA,
+        chunk_above: int = limits.CHUNK_DATA,
+        tasks: int = 1,
+    ) -> None:
+        self._chunk_below, self._chunk_above = chunk_below, chunk_above
+        self._largest_list = chunk_above // tasks
+        self._gateway = gateway
+        self._machine = machine
+        self._journal = journal
+        self._writer = writer
+        self._worker = worker
+        self._signer = signer
+        self._below, self._above = below, above
+        self._bulletin = bulletin
+        self._site, self._upstream = site, upstream
+        self._counters = rejections
+        self._randomness = randomness
+        self._clock = clock
+        self._on_round_over = on_round_over
+        self._sum: Summation | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._upload: Upload | None = None
+        self._processor = ProcessorMeter()
+        self._cosign = b""
+        self.accepted = 0
+
+    def handle(self, event: ev.Event) -> None:
+        """Pass an event to the machine, and execute its instructions."""
+        self.execute(self._machine.handle(event, self._clock()))
+
+    def execute(self, instructions: list[ev.Instruction]) -> None:
+        """Execute instructions in order."""
+        for instruction in instructions:
+            self._execute(instruction)
+
+    @property
+    def total(self) -> Summation | None:
+        """The sum of the open round; None once it was revealed."""
+        return self._sum
+
+    def restore(self, rnd: RoundMachine, stored: JournalContents) -> None:
+        """Rebuild the sum of a round from the journal.
+
+        Raises:
+            RemoteProtocolError: a stored update cannot be decrypted or decoded.
+        """
+        self._cosign = stored.cosign
+        self._relay_plan(stored.plan)
+        if rnd.state in (RoundState.REVEALED, RoundState.CLOSED):
+            return
+        self._sum = rnd.rules.summation(stored.secrets)
+        self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
+
+    def _publish_results(self, results: Results) -> None:
+        full, short = self._sign_results(results), self._sign_results(results.for_devices())
+        self._writer.send(lambda: self._below.retain(self._site.broadcast(Broadcast.RESULTS), full))
+        self._writer.send(lambda: self._bulletin.publish(Broadcast.RESULTS_SHORT, short))
+
+    def _sign_results(self, results: Results) -> bytes:
+        results = replace(results, rounds=latest(results.rounds, size=self._chunk_below).rounds)
+        return self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""
+
+    def send_results(self, device: str, update: bytes) -> None:
+        """Send a device the results of the last rounds as they concern one of its updates."""
+        signed = self._sign(MessageKind.RESULTS, self._machine.results.about(update)).encode()
+        self._writer.send(lambda: self._publish_reply(MemberKind.DEVICE, device, signed))
+
+    async def drain(self) -> None:
+        """Wait until every message was sent or abandoned."""
+        while self._tasks:
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            # From Python 3.12 on, `gather` of finished tasks does not yield, so their callbacks would never run.
+            await asyncio.sleep(0)
+
+    def count(
+        self, what: str, reason: RejectReason, detail: str, *, alarm: bool = False, about: dict[str, str] | None = None
+    ) -> None:
+        """Count and log a rejected message.
+
+        Args:
+            what: a description of the message.
+            reason, detail: why it was rejected.
+            alarm: whether an operator should investigate. If so, it is logged as an error.
+            about: sender of the message, as fields of the log line.
+        """
+        self._counters.add(str(reason))
+        level = logging.ERROR if alarm else logging.WARNING if reason in _FROM_ABOVE else logging.INFO
+        rnd = self._machine.round
+        extra = {"reason": str(reason), **(about or {}), **({"round": rnd.record.plan.round} if rnd else {})}
+        _log.log(level, "rejected %s: %s%s", what, reason, f" ({detail})" if detail else "", extra=extra)
+
+    def send_receipt(
+        self,
+        kind: MemberKind,
+        member: str,
+        message_id: MessageId,
+        header: Digest,
+        reason: RejectReason | None,
+        detail: str = "",
+        *,
+        held: int = 0,
+    ) -> None:
+        """Sign a receipt and send it once everything decided before is durable."""
+        receipt = self._receipt(message_id, header, reason, detail, held)
+        self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
+
+    def send_stored_receipt(self, kind: MemberKind, member: str, message_id: MessageId, header: Digest) -> None:
+        """Send the stored receipt of an accepted message, byte for byte; a new one if its round is over."""
+
+        def send() -> None:
+            receipt = self._journal.receipt(message_id) or self._receipt(message_id, header, None)
+            self._publish_receipt(kind, member, receipt)
+
+        self._writer.send(send)
+
+    def _confirm(self, message: ev.MemberMessage) -> None:
+        self.send_stored_receipt(message.KIND, message.member, message.message_id, message.header)
+
+    def _publish_receipt(self, kind: MemberKind, member: str, receipt: bytes) -> None:
+        # After a lost connection, the member sends its message again.
+        # Not through `publish_frames`: its extra task would let the plan overtake a quarantine notice.
+        self._spawn(self._below.publish(self._site.down(kind, member, Verb.RECEIPT), receipt))
+
+    def _publish_reply(self, kind: MemberKind, member: str, reply: bytes, accepted: Receipt | None = None) -> None:
+        """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
+        known = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
+        self._publish_receipt(kind, member, encode_reply(reply, accepted) if known else reply)
+
+    def _store_with_receipt(self, message: ev.MemberMessage, rows_of: Callable[[bytes], Rows]) -> None:
+        """Store an accepted message with its receipt, and send the receipt once both are on disk."""
+        receipt = self._receipt(message.message_id, message.header, None)
+        self._writer.store(rows_of(receipt))
+        # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
+        kind, member, body = message.KIND, message.member, Receipt(message_id=message.message_id, header=message.header)
+        self._writer.send(lambda: self._publish_reply(kind, member, receipt, body))
+
+    def _spawn(self, publication: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(publication)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_published)
+        return task
+
+    def _on_published(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        try:
+            if not task.cancelled():
+                task.result()
+        except SessionLostError:
+            _log.debug("could not send a message: no connection")
+        except PublishRejectedError as error:
+            _log.warning("the broker rejected a message: %s", error)
+
+    def _send_up(self, name: str, verb: Verb) -> None:
+        """Send this round's proposal or reveal, once everything before it is on disk."""
+        topic = self._topic_above(verb)
+        if self._upload is None or self._upload.topic != topic:
+            self._end_upload()
+            read = functools.partial(self._journal.fact, name)
+            self._upload = Upload(
+                self._above, topic, read=read, spawn=self._spawn, clock=self._clock, chunk=self._chunk_above
+            )
+        self._writer.send(self._upload.send)
+
+    def _end_upload(self) -> None:
+        if self._upload is not None:
+            self._upload.cancel()
+            self._upload = None
+
+    def _send_stored(self, name: str, side: Connection, topic: str) -> None:
+        """Send a message of this round that is on disk, once everything before it is on disk, too."""
+
+        def send() -> None:
+            raw = self._journal.fact(name)
+            # The round may have ended in the meantime; its journal is then deleted.
+            if raw is not None:
+                chunk = self._chunk_below if side is self._below else self._chunk_above
+                self._spawn(publish_frames(side, topic, split(parse_header(raw).fields.message_id, raw, chunk=chunk)))
+
+        self._writer.send(send)
+
+    def _topic_above(self, verb: Verb) -> str:
+        return self._upstream.up(MemberKind.GATEWAY, self._gateway, verb)
+
+    def _receipt(
+        self, message_id: MessageId, header: Digest, reason: RejectReason | None, detail: str = "", held: int = 0
+    ) -> bytes:
+        receipt = Receipt(message_id=message_id, header=header, reason=reason, detail=detail[:_DETAIL], held=held)
+        return self._sign(MessageKind.RECEIPT, receipt).encode()
+
+    def _sign(self, kind: MessageKind, body: object) -> SignedMessage:
+        return self._signer.sign(kind, body, now=self._clock(), round=self._round())
+
+    def _round(self) -> int:
+        return self._machine.round.record.plan.round if self._machine.round else 0
+
+    # --- Instructions --------------------------------------------------------------------------------------------
+
+    def _execute(self, instruction: ev.Instruction) -> None:
+        writer = self._writer
+        match instruction:
+            # A round opens.
+            case ev.StoreRound():
+                self._store_round(instruction)
+            case ev.RelayPlan(raw):
+                self._relay_plan(raw)
+            case ev.TellQuarantined(device, plan):
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), plan, RejectReason.QUARANTINED)
+            # Members answer.
+            case ev.StoreUpdate(update):
+                self._store_update(update)
+            case ev.StoreDecline(decline):
+                writer.store(rows.decline_rows(decline))
+                self._confirm(decline)
+            case ev.StoreChildProposal(proposal):
+                self._store_with_receipt(proposal, lambda receipt: rows.child_proposal_rows(proposal, receipt))
+            case ev.Confirm(message):
+                self._confirm(message)
+            case ev.Reject(message, reason, detail):
+                self.count(f"{message.WHAT} of {message.member}", reason, detail)
+                self.send_receipt(message.KIND, message.member, message.message_id, message.header, reason, detail)
+            # This gateway proposes.
+            case ev.DropUpdates(ids, reason):
+                self._drop(ids, reason)
+            case ev.MakeProposal():
+                # The headers of all updates are read from the journal, so they must be on disk.
+                writer.send(lambda: self._make_proposal(instruction))
+            case ev.StoreProposal(raw):
+                writer.store(rows.fact_rows("proposal", raw))
+            case ev.SendProposal():
+                self._send_up("proposal", Verb.PROPOSE)
+            case ev.ResumeUpload(start):
+                if self._upload is not None:
+                    self._upload.resume(start)
+            # The coordinator commits.
+            case ev.StoreCommit(raw):
+                self._end_upload()
+                writer.store(rows.fact_rows("commit", raw))
+            case ev.RelayCommit(gateway):
+                self._send_stored("commit", self._below, self._site.down(MemberKind.GATEWAY, gateway, Verb.COMMIT))
+            case ev.MakeRejection(commit, reason, detail):
+                self._make_rejection(commit, reason, detail)
+            case ev.StoreRejection():
+                writer.store(rows.rejection_rows(instruction))
+            # This gateway reveals its sum.
+            case ev.StoreChildReveal(reveal):
+                self._store_child_reveal(reveal)
+            case ev.MakeReveal():
+                self._make_reveal(instruction)
+            case ev.StoreReveal(raw):
+                writer.store(rows.reveal_rows(raw))
+            case ev.SendReveal():
+                self._send_up("reveal", Verb.REVEAL)
+            # The round is over.
+            case ev.StoreAnswered():
+                self._end_upload()
+                self._sum = None
+                writer.store(rows.answered_rows())
+            case ev.ForgetRound(round=round):
+                self._end_upload()
+                self._sum, self._cosign = None, b""
+                writer.store(rows.forget_rows(instruction))
+                self._on_round_over(round)
+            case ev.StoreResults(results):
+                writer.store(rows.fact_rows("results", results))
+            case ev.PublishResults(results):
+                self._publish_results(results)
+            # Between rounds.
+            case ev.LowerRound():
+                writer.store(rows.lower_rows(instruction))
+            case ev.PublishDeviceCount(device_count):
+                signed = self._sign(MessageKind.DEVICE_COUNT, device_count).encode()
+                self._above.retain(self._topic_above(Verb.DEVICE_COUNT), signed)
+            case ev.TellRevoked(device, serial, version):
+                header = revoked_header(serial, version)
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), header, RejectReason.REVOKED)
+            case ev.PublishDevices(devices):
+                self._publish_devices(devices)
+            case ev.CountRejection(what, reason, detail, alarm):
+                self.count(what, reason, detail, alarm=alarm)
+            case _:
+                assert_never(instruction)
+
+    def _relay_plan(self, raw: bytes) -> None:
+        cosign, rnd = self._cosign, self._machine.round
+        quarantine = encode_quarantine(rnd.record.quarantined) if rnd else b""
+
+        def publish() -> None:
+            if quarantine:
+                self._below.retain(self._site.broadcast(Broadcast.QUARANTINE), quarantine)
+            self._bulletin.publish(Broadcast.PLAN, raw)
+            if cosign:
+                self._bulletin.publish(Broadcast.COSIGN, cosign)
+            if rnd:
+                self._bulletin.flush()
+
+        self._writer.send(publish)
+
+    def _publish_devices(self, devices: DeviceList) -> None:
+        while True:
+            body = codec.encode(devices)
+            signed = self._sign(MessageKind.DEVICES, body).encode()
+            if (len(signed) <= self._largest_list and len(body) <= _EXPANDED * limits.MAX_PLAN) or not devices.devices:
+                break
+            # Long labels made the list too large, so it gets fewer devices.
+            devices = replace(devices, devices=devices.devices[: len(devices.devices) // 2], truncated=True)
+        self._above.retain(self._topic_above(Verb.DEVICES), signed)
+
+    def _store_round(self, event: ev.StoreRound) -> None:
+        rnd = self._machine.round
+        assert rnd is not None
+        plan, secrets = rnd.record.plan, rnd.rules.new_secrets(self._randomness)
+        self._sum = rnd.rules.summation(secrets)
+        self._cosign = b""
+        if self._sum.seal_key:
+            body, now = Cosign(plan=event.hash, seal_key=self._sum.seal_key), self._clock()
+            signed = self._signer.sign(MessageKind.COSIGN, body, now=now, round=plan.round, lifetime=plan.expires - now)
+            self._cosign = signed.encode()
+        self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
+        _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
+        if not plan.eligibility.fraction and not rnd.context.level:
+            text = "round %d: no device is invited, because fewer than the cohort of %d are available or selected"
+            _log.info(text, plan.round, plan.fewest_per_site)
+        elif split_fraction(event.raw)[1] < 1:
+            text = "round %d: the selection is reduced to at most %d devices. Raise selection.cohort_cap to select more"
+            _log.info(text, plan.round, plan.quorum.cohort_cap)
+
+    def _store_update(self, update: ev.UpdateArrived) -> None:
+        assert self._sum is not None
+        self.accepted += 1
+        self._store_with_receipt(update, lambda receipt: rows.update_rows(update, receipt))
+        # While it waits, the decoded update takes at least one byte per value.
+        size = self._sum.ring.layout.dimension
+        self._with_sum(lambda total: total.add(update.payload.opened), size=size, reads_journal=False)
+
+    def _store_child_reveal(self, reveal: ev.ChildRevealArrived) -> None:
+        self._store_with_receipt(reveal, lambda receipt: rows.child_reveal_rows(reveal, receipt))
+        self._with_sum(lambda total: total.merge(reveal.partial), reads_journal=False)
+
+    def _drop(self, ids: tuple[MessageId, ...], reason: str) -> None:
+        def dropped(_: None) -> None:
+            if reason:
+                self._writer.store(rows.drop_rows(ids, reason))
+
+        self._with_sum(lambda total: total.drop(self._journal.updates(ids)), dropped)
+
+    def _make_proposal(self, order: ev.MakeProposal) -> None:
+        rnd = self._machine.round
+        if rnd is None or self._sum is None or rnd.record.hash != order.plan:
+            # The round has ended in the meantime.
+            return
+        record, stored = rnd.record, self._journal.headers()
+        own = sorted(update.message_id for update in record.accepted.values())
+        below = [decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())]
+        outliers = dict(rnd.comparison.outliers)
+        for device, score in outliers.items():
+            about = {"device": device, "reason": str(RejectReason.OUTLIER)}
+            text = "round %d: left out the update of %s as an outlier (score %.1f)"
+            _log.warning(text, record.plan.round, device, score, extra=about)
+        # What gateways below report about devices of this site is ignored.
+        known = record.accepted.keys() | outliers
+        outliers |= {name: score for each in below for name, score in each.outliers.items() if name not in known}
+        longest = {name: score for each in below for name, score in each.longest.items()} | rnd.comparison.longest
+        processor = dict(islice((item for each in below for item in each.processor.items()), MAX_LISTED - 1))
+        processor[self._site.site] = min(self._processor.take(), MAX_USAGE)
+        proposal = Proposal(
+            plan=order.plan,
+            headers=(
+                *(stored[message_id] for message_id in own),
+                *(header for each in below for header in each.headers),
+            ),
+            declined=order.declined,
+            rejected=order.rejected,
+            outliers=outliers,
+            longest=longest,
+            processor=processor,
+            waited=dict(islice(chain(rnd.waited().items(), *(each.waited.items() for each in below)), MAX_LISTED)),
+        )
+        message = self._sign(MessageKind.PROPOSE, proposal)
+        made = ev.ProposalMade(plan=order.plan, message_id=message.id, header=message.header.hash, raw=message.encode())
+        self.handle(made)
+
+    def _make_rejection(self, commit: ev.CommitArrived, reason: RejectReason, detail: str) -> None:
+        rejection = Reveal(
+            plan=commit.plan, commit=commit.header, count=0, words=b"", reason=reason, detail=detail[:_DETAIL]
+        )
+        message = self._sign(MessageKind.REVEAL, rejection)
+        self._finish_reveal(commit, message.id, message.encode())
+
+    def _make_reveal(self, order: ev.MakeReveal) -> None:
+        commit, round = order.commit, self._round()
+
+        def make(total: Summation) -> tuple[bytes, Digest]:
+            reveal = total.reveal(commit, order.own, self._journal)
+            assert reveal.count == order.count, f"{reveal.count} contributors in a sum of {order.count}"
+            body = codec.encode(reveal)
+            return body, digest(body)
+
+        def sign(made: tuple[bytes, Digest]) -> None:
+            body, hash = made
+            message = self._signer.sign_raw(
+                MessageKind.REVEAL,
+                body,
+                raw_size=len(body),
+                compressed=False,
+                now=self._clock(),
+                round=round,
+                body_hash=hash,
+            )
+            self._with_sum(lambda _: message.encode(), functools.partial(self._finish_reveal, commit, message.id))
+
+        self._with_sum(make, sign, updates=order.work)
+
+    def _finish_reveal(self, commit: ev.CommitArrived, message_id: MessageId, raw: bytes) -> None:
+        self._sum = None
+        self.handle(ev.RevealMade(plan=commit.plan, commit=commit.header, message_id=message_id, raw=raw))
+
+    def _with_sum(
+        self,
+        work: Callable[[Summation], T],
+        then: Callable[[T], object] = lambda _: None,
+        *,
+        updates: int = 1,
+        size: int = 0,
+        reads_journal: bool = True,
+    ) -> None:
+        """Run a job on the round's sum in the worker, unless the round ends first.
+
+        Args:
+            work: called with the sum.
+            then: called on the event loop with the result of ``work``.
+            updates: number of updates that ``work`` processes.
+            size: bytes that the job holds while it is queued.
+            reads_journal: whether ``work`` reads what was stored so far, and so waits for the disk.
+        """
+        total = self._sum
+        if total is None:
+            return
+
+        def run() -> T:
+            try:
+                return work(total)
+            except StorageError as error:
+                if self._sum is total:
+                    raise
+                # The round has ended in the meantime, and its journal was deleted.
+                raise RemoteProtocolError(RejectReason.LATE) from error
+
+        def done(result: T | RemoteProtocolError) -> None:
+            if self._sum is not total:
+                return
+            if isinstance(result, RemoteProtocolError):
+                raise StorageError(f"the journal is corrupt: an accepted update cannot be added to the sum: {result}")
+            then(result)
+
+        small = updates * total.ring.layout.dimension <= SMALL
+        start = functools.partial(self._worker.do, run, done, small=small, size=size)
+        if reads_journal:
+            self._writer.send(start)
+        else:
+            start()

@@ -1,0 +1,575 @@
+"""Turn messages from the brokers into verified events, and count and answer the rejected ones."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.engine.executor import SMALL, InstructionExecutor
+from fleetfed.gateway.engine.work_queues import WorkQueue
+from fleetfed.gateway.machine.state_machine import GatewayMachine
+from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
+from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.gateway.storage.journal import commit_event
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.node.reassembler import (
+    CompleteMessage,
+    IncompleteMessage,
+    MessageReassembler,
+    RejectedMessage,
+    RepeatedMessage,
+)
+from fleetfed.shared.node.site import SiteServer
+from fleetfed.shared.node.unknown_fields import UnknownFields
+from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.trust.waiting import PendingBroadcasts
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.chunks import Assembler, parse_chunk, parse_inquiry
+from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, decode_signed, parse_header
+from fleetfed.shared.wire.messages import (
+    Commit,
+    Decline,
+    Manifest,
+    MemberState,
+    Need,
+    Plan,
+    Presence,
+    Proposal,
+    Receipt,
+    Revocations,
+    RoundEnd,
+)
+from fleetfed.shared.wire.presence import read_presence
+from fleetfed.shared.wire.quarantine import is_quarantine_of, quarantined_by
+from fleetfed.shared.wire.results import Results, parse_result_request
+from fleetfed.shared.wire.selection import narrow, split_fraction
+from fleetfed.shared.wire.topics import (
+    CLOUD_SITE,
+    BlobTopic,
+    Broadcast,
+    BroadcastTopic,
+    MemberKind,
+    MemberTopic,
+    SiteTopics,
+    Topic,
+    Verb,
+    parse,
+)
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_SENDER_FAULTS: Final = frozenset(
+    {
+        RejectReason.REVOKED,
+        RejectReason.EXPIRED_CERTIFICATE,
+        RejectReason.BAD_CERTIFICATE,
+        RejectReason.WRONG_ROLE,
+        RejectReason.WRONG_SITE,
+    }
+)
+"""Reasons that concern the sender rather than one message. Everything that such a member sends is rejected."""
+
+_OUTDATED: Final = frozenset({RejectReason.REPLAYED, RejectReason.CONFLICT, RejectReason.BAD_METADATA})
+"""Reasons to reject a broadcast that may mean that its sender was restored from a backup."""
+
+_NEEDS_RECEIPT: Final = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL})
+"""Messages that a member repeats until it has a receipt."""
+
+
+class GatewayReceiver:
+    """Verifies messages of the site and of the tier above, and passes them on as events.
+
+    Args:
+        verifier: checks signatures and certificates.
+        machine: decides whether to receive an update.
+        executor: sends receipts and counts rejections.
+        relay: receives manifests, chunks and requests for chunks.
+        held: answers a coordinator that is behind this gateway.
+        worker: decodes large messages.
+        site, upstream: topics of the site and of the one above.
+        gateway: id of this gateway.
+        budget: maximum bytes of incomplete messages from members.
+        clock: the fleet's time, in unix milliseconds.
+        on_event: called with each verified event.
+        on_revocations: called with the bytes of a revocation list that took effect.
+        on_upstream_restart: called when the node above, or its connection, was restarted.
+        on_trust_metadata: called with a bundle of trust metadata; returns whether it is new.
+        on_telemetry: called with the id of a device and its telemetry, not yet decoded.
+        on_receipt: called with the header hash that a receipt from above names, and when it was signed.
+        unknown: records the fields for which this gateway is too old.
+    """
+
+    def __init__(
+        self,
+        *,
+        verifier: Verifier,
+        machine: GatewayMachine,
+        executor: InstructionExecutor,
+        relay: Relay,
+        held: HeldMessages,
+        worker: WorkQueue,
+        site: SiteTopics,
+        upstream: SiteTopics,
+        gateway: str,
+        budget: int,
+        on_event: Callable[[ev.Event], None],
+        on_revocations: Callable[[bytes], None],
+        on_upstream_restart: Callable[[], None],
+        clock: Callable[[], int],
+        on_receipt: Callable[[bytes, int], None] = lambda _header, _at: None,
+        on_trust_metadata: Callable[[bytes], bool] = lambda _: False,
+        on_telemetry: Callable[[str, bytes], None] = lambda _device, _payload: None,
+        unknown: UnknownFields | None = None,
+    ) -> None:
+        self._unknown = unknown or UnknownFields(verifier)
+        self._on_telemetry = on_telemetry
+        self._on_trust_metadata = on_trust_metadata
+        self._waiting_broadcasts = PendingBroadcasts()
+        self._quarantine = b""
+        self._verifier = verifier
+        self._machine = machine
+        self._executor = executor
+        self._relay = relay
+        self._held = held
+        self._worker = worker
+        self._site, self._upstream = site, upstream
+        self._gateway = gateway
+        self._on_event = on_event
+        self._on_revocations = on_revocations
+        self._on_upstream_restart = on_upstream_restart
+        self.node: Presence | None = None
+        """The last presence of the node above."""
+        self._clock = clock
+        self._server = SiteServer(
+            verifier,
+            clock,
+            send_time=lambda to, message_id, header: executor.send_receipt(
+                to.kind, to.member, message_id, header, None
+            ),
+            on_other_format=lambda detail: executor.count("a presence", RejectReason.UNKNOWN_VERSION, detail),
+        )
+        self._on_receipt = on_receipt
+        self._upstream_birth: tuple[int, int] | None = None
+        self._updates = MessageReassembler(
+            MessageKind.UPDATE,
+            verifier,
+            admit=self._admit_update,
+            budget=budget,
+            recall=lambda _device, header: machine.recall(header),
+        )
+        self._proposals = MessageReassembler(MessageKind.PROPOSE, verifier, admit=self._admit_child, budget=budget)
+        self._reveals = MessageReassembler(MessageKind.REVEAL, verifier, admit=self._admit_child, budget=budget)
+        self._commits = Assembler(self._admit_commit)
+
+    def receive(self, topic: str, payload: bytes, *, live: bool = False) -> None:
+        """Handle one message. An invalid message is counted and raises no exception.
+
+        Args:
+            topic: the message's topic.
+            payload: the received bytes.
+            live: whether it was published just now, and not retained by the broker.
+        """
+        about: dict[str, str] = {}
+        where = None
+        try:
+            where = parse(topic)
+            if isinstance(where, MemberTopic):
+                about = {where.kind.name.lower(): where.member}
+            if where.fleet != self._site.fleet:
+                raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {where.fleet}")
+            if where.site == self._site.site:
+                if isinstance(where, MemberTopic):
+                    self._receive_from_member(where, payload, live=live)
+            elif where.site == self._upstream.site:
+                if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
+                    with self._waiting_broadcasts.defer_if_premature(topic, payload), self._unknown.reading(where.what):
+                        self._receive_from_upstream(where, payload, live=live)
+                else:
+                    self._receive_from_upstream(where, payload, live=live)
+            else:
+                raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {where.site}")
+        except RemoteProtocolError as error:
+            self._executor.count(topic[:200], error.reason, error.detail, about=about)
+            if isinstance(where, BroadcastTopic) and error.reason in _OUTDATED:
+                self._held.offer()
+        for waiting, message in self._waiting_broadcasts.ready():
+            self.receive(waiting, message)
+        for where, message in self._server.limits.due(self._clock()):
+            self.receive(self._site.up(where.kind, where.member, where.verb), message)
+
+    def take_missing(self) -> list[str]:
+        """Return the upstream topics to subscribe to again, because a rejected broadcast may depend on them."""
+        return [self._upstream.broadcast(what) for what in self._waiting_broadcasts.take_missing()]
+
+    def round_over(self) -> None:
+        """Drop incomplete messages of the round that is over."""
+        for reassembler in (self._updates, self._proposals, self._reveals):
+            reassembler.clear()
+
+    def load_revocations(self, path: Path) -> bytes:
+        """Apply the stored revocation list; return its bytes, empty if there is none or it cannot be read."""
+        if not path.exists():
+            return b""
+        raw = path.read_bytes()
+        if not self._verifier.restore_or_wait(raw, now=self._clock()):
+            _log.warning("%s: %s", path, self._verifier.list_problem or "ignored the list of another authority")
+            return b""
+        return raw
+
+    # --- Below ---------------------------------------------------------------------------------------------------
+
+    def _receive_from_member(self, where: MemberTopic, payload: bytes, *, live: bool) -> None:
+        kind, member = where.kind, where.member
+        if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SITE, f"a gateway does not accept messages from {kind.name.lower()}s"
+            )
+        self._check_member_limits(where, payload)
+        match where.verb:
+            case Verb.STATE:
+                presence = self._server.presence(where, payload, live=live)
+                self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
+            case Verb.UPDATE if update := parse_result_request(payload):
+                self._executor.send_results(member, update)
+            case Verb.UPDATE:
+                self._chunk(self._updates, MemberKind.DEVICE, member, payload, self._update_complete)
+            case Verb.PROPOSE:
+                self._chunk(self._proposals, MemberKind.GATEWAY, member, payload, self._proposal_complete)
+            case Verb.REVEAL:
+                self._chunk(self._reveals, MemberKind.GATEWAY, member, payload, self._reveal_complete)
+            case Verb.DECLINE:
+                self._decline(member, payload)
+            case Verb.TELEMETRY:
+                self._on_telemetry(member, payload)
+            case Verb.DEVICE_COUNT if payload:
+                device_count, _ = self._server.device_count(where, payload)
+                self._on_event(ev.DeviceCountArrived(member=member, device_count=device_count))
+            case Verb.DEVICES if payload:
+                self._on_event(ev.DeviceListArrived(member=member, devices=self._server.device_list(where, payload)))
+            case Verb.NEED:
+                self._relay.need(self._server.need(where, payload))
+
+    def _check_member_limits(self, where: MemberTopic, payload: bytes) -> None:
+        """Reject a message beyond the member's limits, and answer it if the member waits for a receipt."""
+        now = self._clock()
+        try:
+            self._server.limits.check(where, payload, now)
+        except RemoteProtocolError as error:
+            if where.verb in _NEEDS_RECEIPT and self._server.limits.answer_due(where, now):
+                header = parse_inquiry(payload) or parse_header(
+                    payload if where.verb is Verb.DECLINE else parse_chunk(payload).data
+                )
+                self._executor.send_receipt(
+                    where.kind, where.member, header.fields.message_id, header.hash, error.reason, error.detail
+                )
+            if where.verb is Verb.STATE and self._machine.members.state(where.kind, where.member) is not None:
+                # The rejected presence may have been a goodbye, so no round waits for this member.
+                self._emit_in_order(ev.PresenceArrived(kind=where.kind, member=where.member, presence=None))
+            raise
+
+    def _emit_in_order(self, event: ev.Event) -> None:
+        """Emit an event after messages that are still being decoded: an update precedes its sender's goodbye."""
+        if self._worker.idle:
+            self._on_event(event)
+        else:
+            self._worker.do(lambda: None, lambda _: self._on_event(event), small=True)
+
+    def _open(self, payload: bytes, cls: type[T], kind: MessageKind) -> tuple[T, SignedHeader, Certificate]:
+        return self._verifier.open(payload, cls, kind=kind, now=self._clock())
+
+    def _admit_update(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+        if certificate.site != self._site.site:
+            raise RemoteProtocolError(RejectReason.WRONG_SITE, f"{certificate.id} belongs to site {certificate.site}")
+        return self._machine.admit(header, certificate.id, now=now)
+
+    def _admit_child(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+        fields, rnd = header.fields, self._machine.round
+        if rnd is None or fields.round != rnd.record.plan.round:
+            reason = RejectReason.LATE if fields.round == self._machine.previous.round else RejectReason.WRONG_ROUND
+            raise RemoteProtocolError(reason, f"round {fields.round} is not open")
+        child = rnd.record.children.get(certificate.id)
+        if child and fields.message_id == (child.reveal if fields.kind is MessageKind.REVEAL else child.proposal):
+            return False
+        if fields.kind is MessageKind.REVEAL:
+            limit = rnd.rules.reveal_limit()
+        else:
+            limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
+        if max(fields.body_size, fields.raw_size) > limit:
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE, f"the message is {fields.raw_size} bytes, but the limit is {limit} bytes"
+            )
+        return True
+
+    def _chunk(
+        self,
+        reassembler: MessageReassembler,
+        kind: MemberKind,
+        member: str,
+        payload: bytes,
+        complete: Callable[[CompleteMessage], None],
+    ) -> None:
+        result = reassembler.feed(member, payload, self._clock())
+        match result:
+            case None:
+                pass
+            case CompleteMessage():
+                complete(result)
+            case IncompleteMessage(header, held):
+                reason = RejectReason.INCOMPLETE
+                self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, reason, held=held)
+            case RepeatedMessage(header) if reassembler is self._proposals:
+                assert self._machine.round is not None, "admitted without a round"
+                plan, message_id = self._machine.round.record.hash, header.fields.message_id
+                self._on_event(
+                    ev.ChildProposalRepeated(member=member, plan=plan, message_id=message_id, header=header.hash)
+                )
+            case RepeatedMessage(header):
+                self._executor.send_stored_receipt(kind, member, header.fields.message_id, header.hash)
+            case RejectedMessage(RejectReason.BAD_CERTIFICATE, detail) if self._is_foreign(kind, member, payload):
+                raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, detail)
+            case RejectedMessage(reason, detail, header):
+                self._reject(kind, member, header, RemoteProtocolError(reason, detail))
+
+    def _is_foreign(self, kind: MemberKind, member: str, payload: bytes) -> bool:
+        """Return whether a message has a different certificate from the one in the member's presence.
+
+        On a shared broker it may come from another fleet, and then it must not remove the member from the round.
+        """
+        header = parse_inquiry(payload) or parse_header(parse_chunk(payload).data)
+        return self._machine.members.certified_until(kind, member) not in (0, claimed_end(header.certificate))
+
+    def _reject(self, kind: MemberKind, member: str, header: SignedHeader | None, error: RemoteProtocolError) -> None:
+        about = {kind.name.lower(): member}
+        self._executor.count(f"message of {member}", error.reason, error.detail, about=about)
+        if header is not None:
+            self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, error.reason, error.detail)
+        if kind is MemberKind.DEVICE and self._machine.round is not None:
+            self._machine.round.note_rejection(member, error.reason)
+        if error.reason in _SENDER_FAULTS:
+            # Every round would otherwise wait for this member until its deadline.
+            self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))
+
+    def _update_complete(self, message: CompleteMessage) -> None:
+        rnd, header, sender, total = self._machine.round, message.header, message.certificate, self._executor.total
+        assert rnd is not None, "admitted without a round"
+        plan, dimension = rnd.record.hash, rnd.ring.layout.dimension
+
+        def decode() -> ev.UpdateArrived:
+            if total is None:
+                raise RemoteProtocolError(RejectReason.LATE, "the sum was revealed before the update finished arriving")
+            opened = total.open(header, message.body)
+            return ev.UpdateArrived(
+                member=sender.id,
+                serial=sender.serial,
+                plan=plan,
+                message_id=header.fields.message_id,
+                header=header.hash,
+                size=header.message_size,
+                owner=sender.owner,
+                length=total.length(opened),
+                payload=ev.UpdatePayload(header.encode(), message.body, opened),
+            )
+
+        self._decode(self._updates, message, decode, values=dimension, size=header.message_size + dimension)
+
+    def _decline(self, device: str, payload: bytes) -> None:
+        header = parse_header(payload)
+        certificate = self._verifier.header(header, kind=MessageKind.DECLINE, now=self._clock(), sender=device)
+        try:
+            if certificate.site != self._site.site:
+                raise RemoteProtocolError(RejectReason.WRONG_SITE, f"{device} belongs to site {certificate.site}")
+            decline = decode_signed(Decline, header.fields, memoryview(payload)[header.size :])
+        except RemoteProtocolError as error:
+            self._reject(MemberKind.DEVICE, device, header, error)
+            return
+        self._on_event(
+            ev.DeclineArrived(
+                member=device,
+                plan=decline.plan,
+                message_id=header.fields.message_id,
+                header=header.hash,
+                reason=str(decline.reason),
+            )
+        )
+
+    def _proposal_complete(self, message: CompleteMessage) -> None:
+        header = message.header
+        raw = header.encode() + bytes(message.body)
+
+        def decode() -> ev.ChildProposalArrived:
+            proposal = decode_signed(Proposal, header.fields, message.body)
+            return ev.ChildProposalArrived(
+                member=message.certificate.id,
+                plan=proposal.plan,
+                message_id=header.fields.message_id,
+                header=header.hash,
+                members=tuple(parse_header(each).fields.message_id for each in proposal.headers),
+                declined=proposal.declined,
+                rejected=proposal.rejected,
+                raw=raw,
+            )
+
+        self._decode(self._proposals, message, decode, values=len(raw))
+
+    def _reveal_complete(self, message: CompleteMessage) -> None:
+        rnd, header = self._machine.round, message.header
+        assert rnd is not None, "admitted without a round"
+        rules, raw = rnd.rules, header.encode() + bytes(message.body)
+
+        def decode() -> ev.ChildRevealArrived:
+            reveal, partial = rules.open_reveal(header, message.body)
+            return ev.ChildRevealArrived(
+                member=message.certificate.id,
+                plan=reveal.plan,
+                commit=reveal.commit,
+                message_id=header.fields.message_id,
+                header=header.hash,
+                count=reveal.count,
+                raw=raw,
+                partial=partial,
+                reason=reveal.reason,
+                detail=reveal.detail,
+            )
+
+        self._decode(self._reveals, message, decode, values=max(rnd.ring.layout.dimension, len(raw) // 8))
+
+    def _decode(
+        self,
+        reassembler: MessageReassembler,
+        message: CompleteMessage,
+        decode: Callable[[], ev.Event],
+        *,
+        values: int,
+        size: int = 0,
+    ) -> None:
+        """Decode a complete message in the worker, since a large one would block the event loop, and emit the event."""
+
+        def decoded(result: ev.Event | RemoteProtocolError) -> None:
+            sender = message.certificate
+            reassembler.done(sender.id)
+            if isinstance(result, RemoteProtocolError):
+                kind = MemberKind.DEVICE if sender.role is Role.DEVICE else MemberKind.GATEWAY
+                self._reject(kind, sender.id, message.header, result)
+            else:
+                self._on_event(result)
+
+        self._worker.do(decode, decoded, small=values <= SMALL, size=size)
+
+    # --- Above ---------------------------------------------------------------------------------------------------
+
+    def _receive_from_upstream(self, where: Topic, payload: bytes, *, live: bool) -> None:
+        match where:
+            case BlobTopic():
+                self._relay.fetcher.chunk(where, payload)
+            case BroadcastTopic(what=Broadcast.RESULTS) if payload:
+                results, _, certificate = self._open(payload, Results, MessageKind.RESULTS)
+                self._check_node_above(certificate, "results")
+                self._on_event(ev.UpstreamResultsArrived(results=results))
+            case BroadcastTopic(what=Broadcast.QUARANTINE) if payload:
+                # It is verified with the plan that names it.
+                self._quarantine = payload
+                self._waiting_broadcasts.prerequisite_arrived()
+            case BroadcastTopic(what=Broadcast.PLAN) if payload:
+                self._plan(payload)
+                if (number := parse_header(split_fraction(payload)[0]).fields.round) == self._machine.last_round:
+                    self._held.keep_plan(payload)
+                elif number < self._machine.last_round:
+                    self._held.offer()
+            case BroadcastTopic(what=Broadcast.MODEL) if payload:
+                manifest, _, _ = self._open(payload, Manifest, MessageKind.MANIFEST)
+                self._verifier.check_manifest(manifest)
+                self._relay.offer(manifest, payload)
+            case BroadcastTopic(what=Broadcast.REVOKED) if payload:
+                revocations, _, _ = self._open(payload, Revocations, MessageKind.REVOCATIONS)
+                if self._verifier.revoke(revocations):
+                    self._on_revocations(payload)
+                    self._waiting_broadcasts.prerequisite_arrived()
+            case BroadcastTopic(what=Broadcast.TRUST) if payload:
+                with self._unknown.reading(Broadcast.TRUST):
+                    if self._on_trust_metadata(payload):
+                        self._waiting_broadcasts.prerequisite_arrived()
+            case BroadcastTopic(what=Broadcast.NODE) if payload:
+                self._node(read_presence(payload), live=live)
+            case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
+                self._receipt(payload)
+            case MemberTopic(member=self._gateway, verb=Verb.FETCH):
+                self._held.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE))
+            case MemberTopic(member=self._gateway, verb=Verb.COMMIT):
+                self._commit(payload)
+
+    def _plan(self, payload: bytes) -> None:
+        signed, fraction, _ = split_fraction(payload)
+        if parse_header(signed).fields.kind is MessageKind.ROUND_END:
+            end, header, _ = self._open(payload, RoundEnd, MessageKind.ROUND_END)
+            self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=header.fields.sender))
+            return
+        plan, header, _ = self._open(signed, Plan, MessageKind.PLAN)
+        self._unknown.in_plan = ""
+        self._unknown.require(Broadcast.TRUST, Broadcast.REVOKED)
+        # A plan that the owners' policy forbids is neither published at the site nor answered.
+        self._verifier.check_plan(plan, now=self._clock())
+        if not is_quarantine_of(plan, self._quarantine):
+            _log.info("round %d is waiting for its quarantine list from upstream", plan.round)
+            self._waiting_broadcasts.keep(self._upstream.broadcast(Broadcast.PLAN), payload)
+            return
+        self._on_event(
+            ev.UpstreamPlanArrived(
+                plan=narrow(plan, fraction),
+                hash=header.hash,
+                raw=payload,
+                signer=header.fields.sender,
+                quarantined=quarantined_by(plan, self._quarantine),
+            )
+        )
+
+    def _node(self, presence: Presence, *, live: bool) -> None:
+        self.node = presence
+        # A different session or time means that the node above, or its connection, was restarted. Messages for it may
+        # be lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
+        # retained ones only for exact subscriptions.
+        before, self._upstream_birth = self._upstream_birth, (presence.session, presence.since)
+        known = before is not None or live
+        if known and before != self._upstream_birth and presence.state is MemberState.READY:
+            self._on_upstream_restart()
+
+    def _receipt(self, payload: bytes) -> None:
+        receipt, header, certificate = self._open(payload, Receipt, MessageKind.RECEIPT)
+        self._check_node_above(certificate, "a receipt")
+        self._on_receipt(receipt.header, header.fields.issued_at)
+        self._on_event(
+            ev.UpstreamReceiptArrived(
+                message_id=receipt.message_id, reason=receipt.reason, detail=receipt.detail, held=receipt.held
+            )
+        )
+
+    def _check_node_above(self, certificate: Certificate, what: str) -> None:
+        """Reject a message that only the node of the upstream site may send, if another member signed it.
+
+        Raises:
+            RemoteProtocolError: `WRONG_SENDER`.
+        """
+        role = Role.COORDINATOR if self._upstream.site == CLOUD_SITE else Role.GATEWAY
+        if (certificate.role, certificate.site) != (role, self._upstream.site):
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SENDER, f"received {what} from {certificate.id}, which is not the upstream node"
+            )
+
+    def _commit(self, payload: bytes) -> None:
+        complete = self._commits.feed(payload)
+        if complete is not None:
+            header, body = complete
+            raw = header.encode() + bytes(body)
+            commit, _, _ = self._open(raw, Commit, MessageKind.COMMIT)
+            self._on_event(commit_event(raw, commit))
+
+    def _admit_commit(self, header: SignedHeader) -> None:
+        self._verifier.require_list()
+        self._verifier.header(header, kind=MessageKind.COMMIT, now=self._clock())
+        if header.message_size > 2 * limits.MAX_PROPOSAL:
+            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the commit is too large ({header.message_size} bytes)")

@@ -1,0 +1,1 @@
+"""The state machines. They turn events into instructions, and do no I/O."""

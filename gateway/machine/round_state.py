@@ -1,0 +1,690 @@
+"""The gateway's state machine for one round, from the first update to the reveal. No I/O.
+
+Rules (docs/reference/protocol.md, Gateway 2 to 7):
+
+- ``open``: updates, declines and proposals from below are accepted. `closing` decides when it closes.
+- ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
+- ``committed``: waits for the reveals of the gateways below that have members in the commit.
+- ``revealed``: the reveal is sent again until its receipt. If this gateway, or one below, must reject the commit by the
+  rules of the round's mode, the reveal has the reason and no sum.
+- ``closed``: the tier above needs nothing more; repeated messages get their stored answers until the round is over.
+
+A repeated message gets the stored first answer. There is exactly one proposal, one commit and one reveal per round:
+after a crash they are read from the journal (`SavedRound`), never made again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import ClassVar, Final, assert_never
+
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.modes.base import SiteComparison
+from fleetfed.gateway.modes.select import rules_of
+from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, SiteProgress, answer_time, close_time, closes_at
+from fleetfed.gateway.round.participants import Participants
+from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
+from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.wire.devices import DeviceOutcome
+from fleetfed.shared.wire.envelope import MessageId, SignedHeader
+from fleetfed.shared.wire.messages import READING_DATA, MemberState
+from fleetfed.shared.wire.selection import check_invited, is_invited
+from fleetfed.shared.wire.topics import MemberKind
+from fleetfed.shared.wire.update import UpdateExtension, model_hash
+
+RETRY: Final = 5_000
+"""Milliseconds until an unanswered message is sent again; doubled up to `RETRY_CAP`."""
+RETRY_CAP: Final = 60_000
+KEPT: Final = 24 * 3_600_000
+"""Milliseconds after the plan's expiry after which a round without its commit, or without a sum from below, deletes
+bodies and keys. The coordinator has closed it long before, but may be unreachable."""
+_LATE_START: Final = 5_000
+"""Milliseconds from which a proposal reports that a device became ready after the round had opened."""
+NEVER: Final = 1 << 62
+"""A time in unix milliseconds that never comes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayContext:
+    """Position of this gateway in the fleet, and its limits.
+
+    Attributes:
+        gateway: its id.
+        direct: whether the coordinator serves its upstream site.
+        level: its height in the tree. It is 0 if only devices are below it.
+        settled: unix milliseconds until which presence may be incomplete after a start; until then, a round closes only
+            at its deadline.
+        awake: unix milliseconds by which devices have reconnected after an outage of the site's broker, or timers have
+            started them; else 0. A quorum gives missing devices their training time from then on.
+        journal_limit: bytes that one round may take on disk.
+    """
+
+    gateway: str
+    direct: bool
+    level: int = 0
+    settled: int = NEVER
+    awake: int = 0
+    journal_limit: int = 1 << 30
+
+
+class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
+    """Decides what this gateway accepts, proposes and reveals in one round.
+
+    Args:
+        record: a new record, or one from the journal. The machine takes ownership.
+        ring: the plan's arithmetic, which fits the plan.
+        context: position of the gateway in the fleet.
+        devices: the site's devices that are ready or asleep now.
+        gateways: the gateways below that are ready or asleep now.
+        delayed: those of the devices that are asleep, or in a long transfer.
+        away: devices that are not ready but may return, as `Members.away` returns them.
+        attendance: which members of each kind missed the last rounds; updated when this round closes.
+        now: unix milliseconds.
+        connected: whether there is a connection to the tier above.
+
+    Raises:
+        RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
+    """
+
+    NAME = "gateway round"
+    MOVES: ClassVar = {
+        RoundState.OPEN: {RoundState.PROPOSED, RoundState.REVEALED},
+        RoundState.PROPOSED: {RoundState.COMMITTED, RoundState.REVEALED, RoundState.CLOSED},
+        RoundState.COMMITTED: {RoundState.REVEALED, RoundState.CLOSED},
+        RoundState.REVEALED: {RoundState.CLOSED},
+    }
+
+    def __init__(
+        self,
+        record: SavedRound,
+        ring: Ring,
+        context: GatewayContext,
+        *,
+        devices: Iterable[str],
+        gateways: Iterable[str],
+        delayed: Iterable[str] = (),
+        away: Mapping[str, bool] | None = None,
+        attendance: Mapping[MemberKind, Attendance] | None = None,
+        now: int,
+        connected: bool = False,
+    ) -> None:
+        super().__init__(record.state())
+        self.record = record
+        self.ring = ring
+        self.rules = rules_of(record.plan, ring)
+        self.context = context
+        self.comparison = SiteComparison()
+        self.rejected: Counter[str] = Counter()
+        self._rejected_devices: dict[str, str] = {}
+        self._opened = now
+        self._connected = connected
+        self._closed_above = False
+        self._reconnect_time = 0
+        self._retry_at: int | None = None
+        self._wait = RETRY
+        self._revoked: Container[int] = frozenset()
+        self._bytes = sum(update.size for update in record.accepted.values())
+        self._device_of = {update.message_id: device for device, update in record.accepted.items()}
+        attendance = attendance or {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
+        present = record.devices.union(devices)
+        selected, answered = filter(self._selected, present), record.accepted.keys() | record.declined.keys()
+        self._participants = {
+            MemberKind.DEVICE: Participants(selected, answered, attendance[MemberKind.DEVICE]),
+            MemberKind.GATEWAY: Participants(
+                record.gateways.union(gateways), record.children, attendance[MemberKind.GATEWAY]
+            ),
+        }
+        self.expected = self._participants[MemberKind.DEVICE].expected
+        self.expected_gateways = self._participants[MemberKind.GATEWAY].expected
+        self._devices = self._participants[MemberKind.DEVICE]
+        self._empty_site = not present and not self._participants[MemberKind.GATEWAY]
+        self._reading: set[str] = set()
+        self._delayed = self._devices.awaited.intersection(delayed)
+        away = away or {}
+        self._away = set(filter(self._selected, away.keys() - self.expected))
+        self._occasional = {name for name in self._away if away[name]}
+        self._devices.absent -= self._away
+        self._ready = set(present - away.keys())
+        self._ready_at: dict[str, int] = {}
+        self._started = now
+        self._shortfall = self._count_shortfall()
+
+    def _decide(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
+        match event:
+            # Open: members answer, until the round closes and this gateway proposes their updates.
+            case ev.UpdateArrived():
+                return self._take_update(event, now)
+            case ev.DeclineArrived():
+                return self._take_decline(event, now)
+            case ev.ChildProposalArrived():
+                return self._take_child_proposal(event, now)
+            case ev.ChildProposalRepeated():
+                return self._answer_child_again(event)
+            case ev.MemberChanged():
+                return self._update_participants(event, now)
+            case ev.SiteConnected(settled, awake):
+                self.context = replace(self.context, settled=settled, awake=awake)
+                return self._close_if_due(now)
+            case ev.SiteInterrupted(awake):
+                self._reconnect_time = awake - now
+                self._await_reconnects(now)
+                return []
+            case ev.UpstreamRoundClosed():
+                self._closed_above = True
+                return self._close_if_due(now)
+            case ev.ProposalMade():
+                return self._send_new_proposal(event, now)
+            # Proposed: the tier above answers with the commit.
+            case ev.CommitArrived():
+                if self.state in (RoundState.OPEN, RoundState.PROPOSED):
+                    return self._take_commit(event)
+                return self._take_commit_again(event, now)
+            # Committed: gateways below reveal, then this one.
+            case ev.ChildRevealArrived():
+                return self._take_child_reveal(event)
+            case ev.RevealMade():
+                return self._send_new_reveal(event, now)
+            # Proposed or revealed: the receipt of the tier above ends the retries.
+            case ev.UpstreamReceiptArrived():
+                return self._take_receipt(event, now)
+            case ev.RevocationsChanged(serials=serials):
+                self._revoked = serials
+                self._shortfall = self._count_shortfall()
+                return []
+            case ev.UpstreamConnected():
+                self._connected = True
+                self._wait = RETRY
+                return self._send_again(now)
+            case ev.UpstreamLost():
+                self._connected = False
+                self._retry_at = None
+                return []
+            case TimerFired():
+                return self._fire_timer(now)
+            case _:
+                assert_never(event)
+
+    # --- Open: members answer ----------------------------------------------------------------------------------------
+
+    def admit(self, header: SignedHeader, extension: UpdateExtension, device: str, *, now: int) -> bool:
+        """Return whether to receive the update with this verified header; changes nothing.
+
+        Returns:
+            False if this same update was accepted before; answer it with the stored receipt.
+
+        Raises:
+            RemoteProtocolError: the first rule that it breaks, in the protocol's order.
+        """
+        plan, fields = self.record.plan, header.fields
+        if fields.round != plan.round:
+            detail = f"the update is for round {fields.round}, but round {plan.round} is open"
+            raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
+        self.rules.check_update(fields, extension)
+        if extension.model_sha256 != model_hash(plan):
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL)
+        check_invited(self.record.hash, device, plan.eligibility, self.record.quarantined)
+        old = self.record.accepted.get(device)
+        if old is not None and (old.message_id, old.header) == (fields.message_id, header.hash):
+            return False
+        self._check_room(device, fields.message_id, header.message_size, now)
+        return True
+
+    def _check_room(self, device: str, message_id: MessageId, size: int, now: int) -> None:
+        if self.is_full and device not in self.record.accepted:
+            detail = f"the round already has {self.contributors} contributors"
+            raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
+        if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
+            raise RemoteProtocolError(
+                RejectReason.LATE, f"this gateway is no longer accepting updates for this round (state: {self.state})"
+            )
+        if device in self.record.accepted:
+            raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
+        # Senders choose their message ids, and journal and commit identify updates by these alone.
+        if message_id in self._device_of or any(message_id in c.members for c in self.record.children.values()):
+            raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has the same message ID")
+        if self._bytes + size > self.context.journal_limit:
+            raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._bytes} bytes)")
+
+    def _take_update(self, event: ev.UpdateArrived, now: int) -> list[ev.Instruction]:
+        old = self.record.accepted.get(event.member)
+        if old is not None and (old.message_id, old.header) == (event.message_id, event.header):
+            return [ev.Confirm(event)]
+        try:
+            # Checked again: the round may have closed, or the device sent another update, while the body arrived.
+            self._check_room(event.member, event.message_id, event.size, now)
+            if event.serial in self._revoked:
+                raise RemoteProtocolError(RejectReason.REVOKED)
+        except RemoteProtocolError as error:
+            return [self._reject_device(event, error.reason, error.detail)]
+        self.record.accepted[event.member] = AcceptedUpdate(
+            event.message_id, event.header, event.serial, event.size, event.owner, event.length
+        )
+        self._device_of[event.message_id] = event.member
+        self._bytes += event.size
+        self._record_answer(event.member, now)
+        self._await_reconnects(now)
+        return [ev.StoreUpdate(event), *self._close_if_due(now)]
+
+    def _record_answer(self, device: str, now: int) -> None:
+        self._devices.record_answer(device, now)
+        for devices in (self._delayed, self._reading, self._away, self._occasional):
+            devices.discard(device)
+        if self._shortfall:
+            self._shortfall = self._count_shortfall()
+
+    def _count_shortfall(self) -> int:
+        valid = (each for each in self.record.accepted.values() if each.serial not in self._revoked)
+        return self.rules.shortfall([each.owner for each in valid])
+
+    def _await_reconnects(self, now: int) -> None:
+        """After an outage, extend the wait while updates keep arriving: a broker needs minutes to admit thousands."""
+        if self._reconnect_time:
+            self.context = replace(self.context, awake=max(self.context.awake, now + self._reconnect_time))
+
+    def _take_decline(self, event: ev.DeclineArrived, now: int) -> list[ev.Instruction]:
+        if event.member in self.record.declined or self.state is not RoundState.OPEN:
+            return [ev.Confirm(event)]
+        if not self._selected(event.member):
+            return [self._reject_device(event, RejectReason.NOT_SELECTED)]
+        self.record.declined[event.member] = event.reason
+        self._record_answer(event.member, now)
+        return [ev.StoreDecline(event), *self._close_if_due(now)]
+
+    def _reject_device(
+        self, event: ev.UpdateArrived | ev.DeclineArrived, reason: RejectReason, detail: str = ""
+    ) -> ev.Reject:
+        self.rejected[reason] += 1
+        self.note_rejection(event.member, reason)
+        return ev.Reject(event, reason, detail)
+
+    def _take_child_proposal(self, event: ev.ChildProposalArrived, now: int) -> list[ev.Instruction]:
+        old, members = self.record.children.get(event.member), frozenset(event.members)
+        if old is not None and old.proposal == event.message_id:
+            return self._answer_child_again(event)
+        if old is not None:
+            return [ev.Reject(event, RejectReason.CONFLICT, "another proposal from this gateway was already accepted")]
+        if self.state is not RoundState.OPEN:
+            return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
+        if members & self._device_of.keys() or any(members & child.members for child in self.record.children.values()):
+            return [
+                ev.Reject(event, RejectReason.CONFLICT, "some of its updates were already accepted from another sender")
+            ]
+        if self.contributors + len(members) > self.record.plan.quorum.cohort_cap:
+            return [
+                ev.Reject(
+                    event,
+                    RejectReason.COHORT_FULL,
+                    f"{self.contributors} + {len(members)} updates exceed the cohort cap",
+                )
+            ]
+        self.record.children[event.member] = ChildContribution(
+            event.message_id, members, event.declined, event.rejected
+        )
+        self._participants[MemberKind.GATEWAY].record_answer(event.member, now)
+        return [ev.StoreChildProposal(event), *self._close_if_due(now)]
+
+    def _answer_child_again(self, event: ev.MemberMessage) -> list[ev.Instruction]:
+        if self.record.commit is not None and not self.record.aborted and self.record.children[event.member].members:
+            return [ev.RelayCommit(event.member)]
+        return [ev.Confirm(event)]
+
+    def _update_participants(self, event: ev.MemberChanged, now: int) -> list[ev.Instruction]:
+        if self.state is not RoundState.OPEN:
+            return []
+        kind, name = event.kind, event.member
+        # Plans select devices only; every gateway takes part. Sleeping members join too: after a start, the plan that
+        # the broker has queued arrives before their retained presence.
+        if event.state in (MemberState.READY, MemberState.SLEEPING) and (
+            kind is MemberKind.GATEWAY or self._selected(name)
+        ):
+            self._participants[kind].join(name)
+        elif event.state in (None, MemberState.DISCONNECTED, MemberState.RESTING, MemberState.NOT_READY):
+            self._participants[kind].leave(name)
+        if kind is MemberKind.DEVICE and self.may_answer(name):
+            self._track_device(event, now)
+        return self._close_if_due(now)
+
+    def _track_device(self, event: ev.MemberChanged, now: int) -> None:
+        """Record since when an invited device without an answer can train, or whether it may return."""
+        name, state, awaited = event.member, event.state, event.member in self._devices.awaited
+        if state is not MemberState.READY:
+            if state is MemberState.RESTING and name in self._ready:
+                self._away.add(name)
+            self._ready.discard(name)
+        elif name not in self._ready:
+            # Only the first start counts, so that a device that keeps restarting cannot hold up the round.
+            if awaited and name not in self._ready_at:
+                self._started = now
+            self._ready.add(name)
+            self._ready_at[name] = now
+        if awaited or state in (None, MemberState.DISCONNECTED, MemberState.NOT_READY):
+            self._away.discard(name)
+            self._occasional.discard(name)
+        if not awaited or state is MemberState.LOST:
+            self._delayed.discard(name)
+            self._reading.discard(name)
+        elif event.transfer == READING_DATA:
+            self._reading.add(name)
+        elif state is MemberState.SLEEPING or event.transfer:
+            self._delayed.add(name)
+
+    def _selected(self, device: str) -> bool:
+        return is_invited(self.record.hash, device, self.record.plan.eligibility, self.record.quarantined)
+
+    # --- From open to proposed ---------------------------------------------------------------------------------------
+
+    def _close_if_due(self, now: int) -> list[ev.Instruction]:
+        if self.state is not RoundState.OPEN or now < self._close_at():
+            return []
+        record, allowed = self.record, answer_time(self.record.plan)
+        trained = max(self._started, self.context.awake) + allowed if allowed else NEVER
+        in_vain = now >= min(close_time(record.plan, self.context.level), trained)
+        self._devices.round_over(in_vain=in_vain, unhelpful=self.failed & record.declined.keys())
+        self._participants[MemberKind.GATEWAY].round_over(in_vain=in_vain)
+        drop = self._withdraw(
+            {name for name, update in self.record.accepted.items() if update.serial in self._revoked},
+            RejectReason.REVOKED,
+        )
+        lengths = {name: update.length for name, update in self.record.accepted.items() if update.length is not None}
+        self.comparison = self.rules.compare(lengths)
+        drop += self._withdraw(set(self.comparison.outliers), RejectReason.OUTLIER)
+        self.state = RoundState.PROPOSED
+        declined, rejected = self.record.tallies(self.rejected)
+        return [*drop, ev.MakeProposal(plan=self.record.hash, declined=declined, rejected=rejected)]
+
+    def _close_at(self) -> int:
+        """Return the time at which the open round closes if nothing more arrives, in unix milliseconds."""
+        plan, context, devices = self.record.plan, self.context, self._devices
+        progress = SiteProgress(
+            opened=self._opened,
+            latest=close_time(plan, context.level),
+            earliest=max(context.settled, self._opened + EMPTY_SITE_WAIT if self._empty_site and not devices else 0),
+            started=max(self._started, context.awake),
+            last_answer=devices.last_answer,
+            over=self._closed_above or self.is_full,
+            gateways=len(self._participants[MemberKind.GATEWAY].awaited),
+            updates=len(self.record.accepted),
+            declines=self.answered - len(self.record.accepted),
+            shortfall=self._shortfall,
+            awaited=len(devices.awaited),
+            delayed=len(self._delayed),
+            reading=len(self._reading),
+            away=len(self._away),
+            occasional=len(self._occasional),
+            absent=len(devices.absent),
+        )
+        return closes_at(plan, progress)
+
+    def _withdraw(self, devices: set[str], reason: RejectReason) -> list[ev.Instruction]:
+        """Withdraw accepted updates before the proposal."""
+        void = [self.record.accepted.pop(name) for name in sorted(devices)]
+        self._rejected_devices |= dict.fromkeys(devices, str(reason))
+        for update in void:
+            del self._device_of[update.message_id]
+            self._bytes -= update.size
+            self.rejected[reason] += 1
+            self.record.void[update.message_id] = str(reason)
+        return [ev.DropUpdates(tuple(each.message_id for each in void), str(reason))] if void else []
+
+    def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
+        assert self.state is RoundState.PROPOSED, "only a closed round is proposed"
+        self.record.proposal = SentMessage(event.message_id, event.header)
+        return [ev.StoreProposal(event.raw), *self._send(ev.SendProposal(), now)]
+
+    # --- From proposed to committed ----------------------------------------------------------------------------------
+
+    def _take_commit(self, commit: ev.CommitArrived) -> list[ev.Instruction]:
+        proposal, ours = self.record.proposal, self.context.direct and commit.gateway == self.context.gateway
+        if proposal is None:
+            if not ours or self.state is not RoundState.OPEN:
+                return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
+            # It answers a proposal from a journal that was lost, and a second proposal is not allowed.
+            detail = "the journal with this gateway's proposal was lost"
+            return self._abort(commit, RejectReason.NOT_PROPOSED, detail, alarm=True)
+        if self.context.direct:
+            if not ours or commit.proposal != proposal.header:
+                return [
+                    ev.CountRejection(
+                        "commit", RejectReason.NOT_PROPOSED, f"it refers to another proposal (from {commit.gateway})"
+                    )
+                ]
+            unknown = commit.members.difference(self._device_of, *(c.members for c in self.record.children.values()))
+            if unknown:
+                detail = f"it includes {len(unknown)} updates that this gateway did not propose"
+                return [ev.CountRejection("commit", RejectReason.NOT_PROPOSED, detail, alarm=True)]
+        owners = [update.owner for update in self.record.accepted.values() if update.message_id in commit.members]
+        try:
+            if owners:
+                self.rules.check_part(owners, proposed=len(self.record.accepted))
+        except RemoteProtocolError as error:
+            return self._abort(commit, error.reason, error.detail, alarm=True)
+        self.record.commit = commit
+        self.state = RoundState.COMMITTED
+        self._retry_at = None
+        left_out = tuple(sorted(self._device_of.keys() - commit.members))
+        return [
+            ev.StoreCommit(commit.raw),
+            *(ev.RelayCommit(name) for name, child in sorted(self.record.children.items()) if child.members),
+            *([ev.DropUpdates(left_out)] if left_out else []),
+            *self._reveal_if_whole(),
+        ]
+
+    def _take_commit_again(self, event: ev.CommitArrived, now: int) -> list[ev.Instruction]:
+        if self.record.commit is not None and event.header == self.record.commit.header:
+            # The tier above may have missed the reveal. A duplicate from the broker does no harm.
+            return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
+        detail = "the coordinator signed two commits for one proposal. This gateway keeps the first"
+        return [ev.CountRejection("commit", RejectReason.CONFLICT, detail, alarm=self.record.commit is not None)]
+
+    def _abort(
+        self, commit: ev.CommitArrived, reason: RejectReason, detail: str, *, alarm: bool = False
+    ) -> list[ev.Instruction]:
+        """Reject a commit: reveal no sum in this round, even over another set, and report the reason upstream."""
+        self.record.commit = commit
+        self.record.aborted = str(reason)
+        consequence = f"{detail}; this gateway aborts round {self.record.plan.round} and reveals no sum"
+        return [ev.MakeRejection(commit, reason, detail), ev.CountRejection("commit", reason, consequence, alarm)]
+
+    # --- From committed to revealed ----------------------------------------------------------------------------------
+
+    def _take_child_reveal(self, event: ev.ChildRevealArrived) -> list[ev.Instruction]:
+        child, commit = self.record.children.get(event.member), self.record.commit
+        if child is None or commit is None or event.commit != commit.header:
+            return [ev.Reject(event, RejectReason.NOT_PROPOSED, "it does not refer to this round's commit")]
+        if child.reveal == event.message_id:
+            return [ev.Confirm(event)]
+        if child.reveal is not None:
+            return [ev.Reject(event, RejectReason.CONFLICT, "another reveal from this gateway was already accepted")]
+        if self.state is not RoundState.COMMITTED:
+            return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
+        part = len(self.record.child_part(event.member))
+        if event.reason is not None and part:
+            # Without this part there is no sum over exactly the committed set.
+            return [*self._abort(commit, event.reason, f"{event.member}: {event.detail}"), ev.Confirm(event)]
+        if event.count != part or not part:
+            return [
+                ev.Reject(event, RejectReason.OUT_OF_RANGE, f"the reveal has {event.count} members, expected {part}")
+            ]
+        self.record.children[event.member] = replace(child, reveal=event.message_id)
+        return [ev.StoreChildReveal(event), *self._reveal_if_whole()]
+
+    def _reveal_if_whole(self) -> list[ev.Instruction]:
+        """Make the reveal once all reveals from below have arrived."""
+        commit = self.record.commit
+        assert commit is not None
+        parts = {name: len(self.record.child_part(name)) for name in self.record.children}
+        own = self.record.own_part()
+        count = len(own) + sum(parts.values())
+        if not count:
+            self.state = RoundState.CLOSED
+            return [ev.StoreAnswered()]
+        if any(part and self.record.children[name].reveal is None for name, part in parts.items()):
+            return []
+        return [ev.MakeReveal(commit=commit, own=own, count=count, work=self.rules.reveal_work(len(own)))]
+
+    def _send_new_reveal(self, event: ev.RevealMade, now: int) -> list[ev.Instruction]:
+        commit, aborted = self.record.commit, self.record.aborted
+        if self.state in (RoundState.REVEALED, RoundState.CLOSED) or commit is None or event.commit != commit.header:
+            return []
+        self.record.reveal = SentMessage(event.message_id, commit.header)
+        self.state = RoundState.REVEALED
+        self._wait = RETRY
+        store = ev.StoreRejection(commit.raw, aborted, event.raw) if aborted else ev.StoreReveal(event.raw)
+        return [store, *self._send(ev.SendReveal(), now)]
+
+    # --- Repetitions, until the tier above answers -------------------------------------------------------------------
+
+    def _send(self, message: ev.SendProposal | ev.SendReveal, now: int) -> list[ev.Instruction]:
+        if not self._connected:
+            self._retry_at = None
+            return []
+        self._retry_at = now + self._wait
+        self._wait = min(2 * self._wait, RETRY_CAP)
+        return [message]
+
+    def _send_again(self, now: int) -> list[ev.Instruction]:
+        if self.state is RoundState.PROPOSED and self.record.proposal is not None:
+            return self._send(ev.SendProposal(), now)
+        return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
+
+    def _take_receipt(self, event: ev.UpstreamReceiptArrived, now: int) -> list[ev.Instruction]:
+        waiting = {RoundState.PROPOSED: self.record.proposal, RoundState.REVEALED: self.record.reveal}
+        sent = waiting.get(self.state)
+        if sent is None or sent.message_id != event.message_id or event.reason is RejectReason.OVERLOADED:
+            return []
+        if event.reason is RejectReason.INCOMPLETE:
+            return [ev.ResumeUpload(event.held)]
+        if self.state is RoundState.PROPOSED and event.reason is None and self.contributors:
+            # The proposal is stored upstream. The commit may take long, so the proposal is repeated rarely.
+            self._wait = RETRY_CAP
+            self._retry_at = now + self._wait
+            return []
+        self.state = RoundState.CLOSED
+        self._retry_at = None
+        rejected = []
+        if event.reason is not None:
+            rejected = [ev.CountRejection("own proposal or reveal", event.reason, event.detail)]
+        return [*rejected, ev.StoreAnswered()]
+
+    def next_deadline(self) -> int | None:
+        """Return when to close the round, to send a message again, or to give up; in unix milliseconds."""
+        if self.state is RoundState.OPEN:
+            return self._close_at()
+        void = self._give_up_at()
+        return void if self._retry_at is None else self._retry_at if void is None else min(void, self._retry_at)
+
+    def _fire_timer(self, now: int) -> list[ev.Instruction]:
+        if self.state is RoundState.OPEN:
+            return self._close_if_due(now)
+        void = self._give_up_at()
+        if void is not None and now >= void:
+            self.state = RoundState.CLOSED
+            self._retry_at = None
+            return [ev.StoreAnswered()]
+        if self._retry_at is not None and now >= self._retry_at:
+            return self._send_again(now)
+        return []
+
+    def _give_up_at(self) -> int | None:
+        waits = self.state in (RoundState.PROPOSED, RoundState.COMMITTED)
+        return self.record.plan.expires + KEPT if waits else None
+
+    def resume(self, now: int) -> list[ev.Instruction]:
+        """Return instructions that a crash may have left undone; call this once the sum was rebuilt."""
+        if self.state is not RoundState.COMMITTED:
+            return []
+        children = sorted(self.record.children.items())
+        return [
+            *(ev.RelayCommit(name) for name, child in children if child.members and child.reveal is None),
+            *self._reveal_if_whole(),
+        ]
+
+    # --- Queries -----------------------------------------------------------------------------------------------------
+
+    @property
+    def contributors(self) -> int:
+        """Number of updates accepted here and proposed from below."""
+        return len(self.record.accepted) + sum(len(child.members) for child in self.record.children.values())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the sum has no room for another update."""
+        return self.contributors >= self.record.plan.quorum.cohort_cap
+
+    @property
+    def answered(self) -> int:
+        """Number of devices that sent an update or declined."""
+        return len(self.record.accepted) + sum(name not in self.record.accepted for name in self.record.declined)
+
+    @property
+    def awaited(self) -> set[str]:
+        """Members that the round stays open for."""
+        if self.state is not RoundState.OPEN:
+            return set()
+        away = self._away if self._shortfall else self._occasional
+        return away.union(*(each.awaited for each in self._participants.values()))
+
+    @property
+    def answers_wanted(self) -> int:
+        """The number of expected devices, or more if the cohort needs some that are away."""
+        return max(len(self.expected), min(self.answered + self._shortfall, len(self.expected) + len(self._away)))
+
+    @property
+    def failed(self) -> set[str]:
+        """Invited devices without an update, if the sum lacks its cohort. Declines count only if others trained."""
+        if not self._shortfall:
+            return set()
+        return (self.expected | self._devices.absent).difference(self.record.accepted or self.record.declined)
+
+    def may_answer(self, device: str) -> bool:
+        """Return whether a device is invited, and has not answered."""
+        return device not in self.record.accepted and device not in self.record.declined and self._selected(device)
+
+    def waited(self) -> dict[str, int]:
+        """Return the seconds from the plan's opening until each late contributor could start to train."""
+        waits = (
+            (name, self._ready_at.get(name, self._opened) - self.record.plan.opened) for name in self.record.accepted
+        )
+        return {name: wait // 1000 for name, wait in waits if wait >= _LATE_START}
+
+    def note_rejection(self, device: str, reason: RejectReason) -> None:
+        """Record why the last message of a device was rejected, if the round invites that device."""
+        if device in self.expected:
+            self._rejected_devices[device] = str(reason)
+
+    def outcomes(self) -> dict[str, tuple[DeviceOutcome, str]]:
+        """Return for each invited device how the round ended, and why.
+
+        In a DP round, reasons that reveal something about a device's data are left out.
+        """
+        found = dict.fromkeys(self.expected, (DeviceOutcome.SILENT, ""))
+        found |= {device: (DeviceOutcome.REJECTED, reason) for device, reason in self._rejected_devices.items()}
+        for device, reason in self.record.declined.items():
+            found[device] = DeviceOutcome.DECLINED, self.rules.disclosed(reason)
+        commit = self.record.commit
+        for device, update in self.record.accepted.items():
+            found[device] = DeviceOutcome.ACCEPTED, ""
+            if commit is not None and update.message_id not in commit.members:
+                reason = commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
+                found[device] = DeviceOutcome.LEFT_OUT, reason
+        return found
+
+    def validate(self) -> None:
+        """Assert every invariant."""
+        record = self.record
+        ids = [update.message_id for update in record.accepted.values()]
+        assert len(set(ids)) == len(ids)
+        assert self._device_of == {update.message_id: device for device, update in record.accepted.items()}
+        assert self._bytes == sum(update.size for update in record.accepted.values())
+        assert self.contributors <= record.plan.quorum.cohort_cap
+        assert self.state is not RoundState.OPEN or record.proposal is None
+        if self.state in (RoundState.COMMITTED, RoundState.REVEALED):
+            assert record.proposal is not None or record.aborted
+            assert record.commit is not None
+        if self.state is RoundState.REVEALED:
+            assert record.reveal is not None

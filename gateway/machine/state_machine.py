@@ -1,0 +1,613 @@
+"""The gateway's state machine: opens and ends rounds, routes messages to the open one, reports upstream. No I/O.
+
+Rules (docs/reference/protocol.md, Gateway):
+
+- A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
+  served there; until then it waits (``waiting``).
+- Where a plan selects more devices than one sum holds, it is published with a narrower selection.
+- In a secure round, the site invites a cohort or nobody. After a start, "nobody" waits until presence has settled.
+- A quarantined device is notified individually: before the plan is published, and when it becomes ready during the
+  round.
+- A revoked device is notified individually: when the list arrives, and after each later presence.
+- A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
+  rounds are kept (`results`), since their devices may have been offline.
+- The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
+  void: an attacker with the stolen key may have used up all round numbers.
+- The device count is sent when it changes, but not more often than `DEVICE_COUNT_EVERY`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import ClassVar, Final, assert_never
+
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
+from fleetfed.gateway.members.device_list import DeviceListing
+from fleetfed.gateway.members.roll_call import RollCall
+from fleetfed.gateway.members.site import Members
+from fleetfed.gateway.round.closing import close_time
+from fleetfed.gateway.round.results import SiteResults
+from fleetfed.gateway.round.saved_round import RoundState, SavedRound
+from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.round_scheme import derive_ring
+from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.wire.devices import DeviceOutcome
+from fleetfed.shared.wire.envelope import Digest, SignedHeader
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, Plan, Presence, Training
+from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.selection import (
+    fraction_with_room,
+    inviting,
+    narrow,
+    site_fraction,
+    split_fraction,
+    with_fraction,
+)
+from fleetfed.shared.wire.topics import MemberKind
+from fleetfed.shared.wire.update import UpdateExtension
+
+DEVICE_COUNT_SOON: Final = 100
+"""Milliseconds after a change until the device count is sent, so that many changes share one."""
+DEVICE_COUNT_EVERY: Final = 1_000
+"""Milliseconds between two device counts."""
+
+
+class GatewayState(StrEnum):
+    """State of the gateway between and during rounds."""
+
+    IDLE = "idle"
+    """No round is open."""
+    WAITING = "waiting"
+    """A plan has arrived, and its model has not."""
+    ROUND = "round"
+    """A round is open; `RoundMachine` has its state."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PreviousRound:
+    """The last round that is over. After a restart, only its number and its hash are known.
+
+    Attributes:
+        round: its number; 0 for none.
+        hash: the hash of its plan.
+        mode: its mode, for the status.
+        aborted: why this gateway aborted the round; empty if it did not.
+    """
+
+    round: int = 0
+    hash: Digest | None = None
+    mode: str = ""
+    aborted: str = ""
+
+
+class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
+    """Decides which round is open at this gateway, and what is published at the site and upstream.
+
+    Args:
+        site: the site that this gateway serves.
+        context: position of the gateway in the fleet; ``level`` is looked up again for every round.
+        members: the site's members. The machine takes ownership.
+        last_round: the highest round ever opened or ended here.
+        previous: the last round.
+        results: the results of the last rounds, as `results.SiteResults.encode` returned them.
+        counted: the highest round of each coordinator's key.
+    """
+
+    NAME = "gateway"
+    MOVES: ClassVar = {
+        # A round is open without waiting only after a restart. A new plan first ends the open round.
+        GatewayState.IDLE: {GatewayState.WAITING, GatewayState.ROUND},
+        GatewayState.WAITING: {GatewayState.IDLE, GatewayState.ROUND},
+        GatewayState.ROUND: {GatewayState.IDLE},
+    }
+
+    def __init__(
+        self,
+        site: str,
+        context: GatewayContext,
+        *,
+        members: Members | None = None,
+        last_round: int = 0,
+        previous: PreviousRound | None = None,
+        results: bytes = b"",
+        counted: dict[bytes, int] | None = None,
+    ) -> None:
+        super().__init__(GatewayState.IDLE)
+        self.site = site
+        self.context = context
+        self.members = members or Members()
+        self.last_round = last_round
+        self.previous = previous or PreviousRound()
+        self.results = SiteResults(results)
+        # Journals of older versions have one counter without a key, which still applies.
+        self.counted: dict[bytes, int] = {b"": last_round} if counted is None else dict(counted)
+        self.round: RoundMachine | None = None
+        self.served: ev.ModelServed | None = None
+        self._pending: ev.UpstreamPlanArrived | None = None
+        self._undecided = False
+        self._roll_call = RollCall()
+        self._early_commit: ev.CommitArrived | None = None
+        self._published = b""
+        self._published_results = Results()
+        self._revocations = ev.RevocationsChanged(serials=frozenset())
+        self._connected = False
+        self._task: tuple[Training | None, int] | None = None
+        self._device_count: DeviceCount | None = None
+        self._device_count_due: int | None = None
+        self._device_count_sent = 0
+        self.listing = DeviceListing(site, self.members)
+
+    def restore(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+        """Continue a round from the journal; call `resume` once its sum is built.
+
+        Raises:
+            RemoteProtocolError: a newer version opened the round, and this one cannot continue it.
+        """
+        assert self.state is GatewayState.IDLE
+        rnd = self._begin(record, ring, now)
+        if rnd.state is not RoundState.OPEN:
+            self.results.close(record.hash)
+        self.last_round = max(self.last_round, record.plan.round)
+        return rnd
+
+    def resume(self, now: int) -> list[ev.Instruction]:
+        """Return instructions that the process before this one may have left undone."""
+        return [*self._publish_results(), *(self.round.resume(now) if self.round else [])]
+
+    def admit(self, header: SignedHeader, device: str, *, now: int) -> bool:
+        """Return whether to receive the update with this verified header; see `RoundMachine.admit`.
+
+        Raises:
+            RemoteProtocolError: the first rule that it breaks.
+        """
+        extension = UpdateExtension.decode(header)
+        if self.round is not None and extension.plan == self.round.record.hash:
+            return self.round.admit(header, extension, device, now=now)
+        known = self.recall(header)
+        if known:
+            return False
+        if known is not None:
+            raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} is over")
+        if self.results.closed_above(extension.plan):
+            raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} closed without this site's sum")
+        if self.round is not None and header.fields.round == self.round.record.plan.round:
+            raise RemoteProtocolError(RejectReason.WRONG_PLAN)
+        detail = f"round {header.fields.round} is not open; the last round here was {self.last_round}"
+        raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
+
+    def recall(self, header: SignedHeader) -> bool | None:
+        """Return whether the update with this header was accepted, in the open round or one of the last.
+
+        None if that is still undecided, or if its round is no longer remembered.
+        """
+        plan, message_id = UpdateExtension.decode(header).plan, header.fields.message_id
+        if self.round is not None and plan == self.round.record.hash:
+            accepted = any(each.header == header.hash for each in self.round.record.accepted.values())
+            return accepted or (None if self.round.state is RoundState.OPEN else False)
+        return self.results.was_accepted(plan, message_id) if self.results.is_over(plan) else None
+
+    def next_deadline(self) -> int | None:
+        """Return the earliest deadline of the round, the device count and the device list, in unix milliseconds."""
+        # Without a connection a device count cannot be sent, and would stay due forever.
+        reports = [self._device_count_due, self.listing.next_deadline()] if self._connected else []
+        times = [self.round.next_deadline() if self.round else None, self._roll_call.due, *reports]
+        if self._pending is not None and self._undecided:
+            times.append(min(self.context.settled, self._pending.plan.expires))
+        return min((time for time in times if time is not None), default=None)
+
+    def workload(self, now: int) -> Workload:
+        """Return whether a round needs this gateway: until the tier above has its sum, or the plan expires."""
+        unfinished = self.round.record if self.round and self.round.state is not RoundState.CLOSED else self._pending
+        return Workload.BUSY if unfinished is not None and now < unfinished.plan.expires else Workload.NONE
+
+    def validate(self) -> None:
+        """Assert every invariant."""
+        assert (self.round is not None) == (self.state is GatewayState.ROUND)
+        assert (self._pending is not None) == (self.state is GatewayState.WAITING)
+        if self.round is not None:
+            closed = self.results.closed_above(self.round.record.hash)
+            assert not closed or self.round.state is not RoundState.OPEN, (
+                "the round is open, although no version can hold its updates"
+            )
+            assert self.round.record.plan.round <= self.last_round
+            self.round.validate()
+
+    # --- Events --------------------------------------------------------------------------------------------------
+
+    def _decide(self, event: ev.Event, now: int) -> list[ev.Instruction]:
+        match event:
+            # From the tier above: events that open and end rounds.
+            case ev.UpstreamPlanArrived():
+                return self._take_plan(event, now)
+            case ev.ModelServed():
+                self.served = event
+                self._schedule_device_count(now)
+                return self._open_if_served(now)
+            case ev.RoundEndArrived():
+                return self._take_round_end(event, now)
+            case ev.UpstreamResultsArrived(results=results):
+                return self._take_results(results, now)
+            case ev.CoordinatorsChanged(listed):
+                return self._forget_removed_coordinators(listed, now)
+            # From the members of the site.
+            case ev.PresenceArrived() | ev.DeviceCountArrived() | ev.DeviceListArrived():
+                try:
+                    return self._take_report(event, now)
+                except RemoteProtocolError as error:
+                    return [ev.CountRejection(f"{event.WHAT} of {event.member}", error.reason, error.detail)]
+            # Events of one round: `RoundMachine` handles them if it is the open one.
+            case ev.OfRound():
+                if self.round is not None and event.plan == self.round.record.hash:
+                    return self._to_round(event, now)
+                return self._answer_without_round(event)
+            case ev.UpstreamReceiptArrived():
+                return self._to_round(event, now)
+            # For the round and for this machine.
+            case ev.RevocationsChanged():
+                return self._apply_revocations(event, now)
+            case ev.SiteConnected(settled, awake):
+                self.context = replace(self.context, settled=settled, awake=awake)
+                return self._to_round(event, now)
+            case ev.BrokerRestarted():
+                self._roll_call.start(self.members.connected(), now)
+                return []
+            case ev.SiteInterrupted(awake):
+                self._roll_call.interrupt()
+                self.context = replace(self.context, awake=max(awake, self.context.awake))
+                return self._to_round(event, now)
+            case ev.UpstreamConnected():
+                self._connected = True
+                # The broker may have lost the retained device count.
+                self._device_count, self._device_count_due = None, now + DEVICE_COUNT_SOON
+                self.listing.schedule(now)
+                return self._to_round(event, now)
+            case ev.UpstreamLost():
+                self._connected = False
+                self._device_count_due = None
+                return self._to_round(event, now)
+            case TimerFired():
+                return [
+                    *self._end_roll_call(now),
+                    *self._to_round(event, now),
+                    *self._open_if_served(now),
+                    *self._send_device_count(now),
+                    *self._send_devices(now),
+                ]
+            case _:
+                assert_never(event)
+
+    def _to_round(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
+        if self.round is None:
+            return []
+        if isinstance(event, ev.UpdateArrived | ev.DeclineArrived):
+            self.listing.record_answer(event.member, now)
+        if self.round.state is RoundState.OPEN and self.members.level > self.round.context.level:
+            # After a start, a round may begin before the gateways below are known, and it must close later than theirs.
+            self.round.context = replace(self.round.context, level=self.members.level)
+        before = self.round.answered, self.round.state
+        instructions = self.round.handle(event, now)
+        if (self.round.answered, self.round.state) != before:
+            self._schedule_device_count(now)
+        if self.round.state is not RoundState.OPEN:
+            # Gateways below learn that the round accepts no more proposals. So do devices that could still train.
+            devices = [name for name, _ in self.members.devices()] if before[1] is RoundState.OPEN else []
+            devices += [event.member] if isinstance(event, ev.MemberChanged) and event.state else []
+            if (self.members.level or any(map(self.round.may_answer, devices))) and self.results.close(
+                self.round.record.hash
+            ):
+                instructions += self._publish_results()
+        return instructions
+
+    def _answer_without_round(self, event: ev.RoundEvent) -> list[ev.Instruction]:
+        """Answer a message of a round that is not open here, or keep it if its round may still come."""
+        match event:
+            case ev.CommitArrived() if self.round is not None:
+                return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
+            case ev.CommitArrived():
+                # Its plan, or that plan's model, may still be on its way.
+                self._early_commit = event
+            case ev.MemberMessage():
+                # An update was admitted before it was decoded, so its round was open then.
+                late = isinstance(event, ev.UpdateArrived) or event.plan == self.previous.hash
+                reason = RejectReason.LATE if late else RejectReason.WRONG_ROUND
+                return [ev.Reject(event, reason, f"the last round at this gateway is {self.last_round}")]
+        return []
+
+    # --- Plans ---------------------------------------------------------------------------------------------------
+
+    def _take_plan(self, event: ev.UpstreamPlanArrived, now: int) -> list[ev.Instruction]:
+        current = self._pending.hash if self._pending else self.round.record.hash if self.round else b""
+        if event.hash in (current, self.previous.hash):
+            return []
+        if self.results.closed_above(event.hash):
+            return self._skip_closed_round(event)
+        if event.plan.round <= self.last_round:
+            same = event.plan.round == self.last_round
+            reason = RejectReason.CONFLICT if same else RejectReason.REPLAYED
+            return [ev.CountRejection(f"plan {event.plan.round}", reason, f"it arrived after round {self.last_round}")]
+        over = self._end(now)
+        if now >= event.plan.expires:
+            return [*over, ev.CountRejection(f"plan {event.plan.round}", RejectReason.EXPIRED)]
+        self._pending = event
+        self._remember_round(event.signer, event.plan.round)
+        self.state = GatewayState.WAITING
+        return [*over, *self._open_if_served(now)]
+
+    def _skip_closed_round(self, event: ev.UpstreamPlanArrived) -> list[ev.Instruction]:
+        """Skip a round that the tier above has closed, since no version could hold its updates."""
+        self.results.close(event.hash)
+        detail = f"site {self.site} was offline when the upstream gateway closed the round"
+        return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
+
+    def _open_if_served(self, now: int) -> list[ev.Instruction]:
+        pending, served, self._undecided = self._pending, self.served, False
+        version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
+        if pending is None or version < pending.plan.model_version:
+            return []
+        self._reset_attendance(pending.plan)
+        pending = self._select(pending, now)
+        plan = pending.plan
+        if not plan.eligibility.fraction and now < min(self.context.settled, plan.expires):
+            self._undecided = True
+            return []
+        self._pending = None
+        try:
+            if now >= plan.expires:
+                raise RemoteProtocolError(RejectReason.EXPIRED, "the plan expired before its model arrived")
+            if plan.model and version == plan.model_version and sha256 != plan.model.model_sha256:
+                detail = "the plan names a different file for this model version"
+                raise RemoteProtocolError(RejectReason.WRONG_MODEL, detail)
+            ring = derive_ring(plan, sizes)
+            rnd = self._begin(SavedRound(plan=plan, hash=pending.hash, quarantined=pending.quarantined), ring, now)
+        except RemoteProtocolError as error:
+            self.state = GatewayState.IDLE
+            return [ev.CountRejection(f"plan {plan.round}", error.reason, error.detail)]
+        self._published = pending.raw
+        self._schedule_device_count(now)
+        store = ev.StoreRound(
+            round=plan.round,
+            hash=pending.hash,
+            raw=pending.raw,
+            sizes=sizes,
+            devices=tuple(sorted(rnd.expected)),
+            gateways=tuple(sorted(rnd.expected_gateways)),
+            quarantined=pending.quarantined,
+        )
+        early, self._early_commit = self._early_commit, None
+        if early is not None and early.plan == pending.hash:
+            # The set of updates is final, so devices that got the plan now would waste their training.
+            return [store, *self._to_round(early, now)]
+        told = self._tell_quarantined(sorted(pending.quarantined))
+        return [store, *told, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
+
+    def _tell_quarantined(self, devices: Iterable[str]) -> list[ev.Instruction]:
+        """Notify those of these devices that are ready and excluded from the round, so that they do not train."""
+        if self.round is None:
+            return []
+        record = self.round.record
+        return [
+            ev.TellQuarantined(name, record.hash)
+            for name in devices
+            if name in record.quarantined and self.members.state(MemberKind.DEVICE, name) is MemberState.READY
+        ]
+
+    def _select(self, event: ev.UpstreamPlanArrived, now: int) -> ev.UpstreamPlanArrived:
+        """Return the plan for this site. It selects no more devices than one sum holds, and no fewer than it needs."""
+        devices, below = self.members.candidates(event.plan.eligibility.labels)
+        devices = [name for name in devices if name not in event.quarantined]
+        room = fraction_with_room(event.plan, event.hash, devices=devices, others=below)
+        plan = narrow(event.plan, room)
+        ready: dict[str, str] = {}
+        others: dict[str, str] = {}
+        for name, each in self.members.available(plan, now).items():
+            if name not in event.quarantined:
+                (ready if each.state is MemberState.READY else others)[name] = (
+                    name if each.owner is None else each.owner
+                )
+        # A site with more devices than the sum can hold already has its cohort.
+        crowded = plan is not event.plan and not below
+        own = room if crowded else site_fraction(plan, event.hash, self.site, ready=ready, others=others)
+        signed, above, _ = split_fraction(event.raw)
+        subtree = above if plan is event.plan else room
+        raw = signed if (subtree, own) == (1, room) else with_fraction(signed, subtree, own)
+        return replace(event, plan=inviting(plan, own), raw=raw)
+
+    def _reset_attendance(self, plan: Plan) -> None:
+        # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,
+        # and the training time, which changes from round to round, makes nobody too slow: both are left out.
+        training = replace(plan.train.training, live_statistics=True, seconds=0.0) if plan.trains else None
+        task = (training, plan.deadline - plan.opened)
+        if task != self._task:
+            self._task = task
+            for attendance in self.members.attendance.values():
+                attendance.await_everyone()
+
+    def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+        self.round = RoundMachine(
+            record,
+            ring,
+            replace(self.context, level=self.members.level),
+            devices=self.members.invited(MemberKind.DEVICE),
+            gateways=self.members.invited(MemberKind.GATEWAY),
+            delayed=self.members.delayed(),
+            away=self.members.away(record.plan, now),
+            attendance=self.members.attendance,
+            now=now,
+            connected=self._connected,
+        )
+        self.round.handle(self._revocations, now)
+        self.state = GatewayState.ROUND
+        return self.round
+
+    def _end(self, now: int) -> list[ev.Instruction]:
+        """End the open round, and drop a plan that waits for its model."""
+        rnd, self._pending, self.round = self.round, None, None
+        self.state = GatewayState.IDLE
+        if rnd is None:
+            return []
+        record = rnd.record
+        self.members.record_round({name: each.owner for name, each in record.accepted.items()}, rnd.failed)
+        self.results.add_round(record)
+        self.listing.take_outcomes(record.plan, rnd.outcomes(), now)
+        self.previous = PreviousRound(
+            round=record.plan.round,
+            hash=record.hash,
+            mode=str(record.plan.mode),
+            aborted=record.aborted,
+        )
+        return [
+            ev.ForgetRound(round=record.plan.round, hash=record.hash, results=self.results.encode()),
+            *self._publish_results(),
+        ]
+
+    def _take_results(self, above: Results, now: int) -> list[ev.Instruction]:
+        out: list[ev.Instruction] = []
+        if self.results.take_upstream(above):
+            out = [ev.StoreResults(self.results.encode()), *self._publish_results()]
+        if self._pending is not None and self.results.closed_above(self._pending.hash):
+            pending, self._pending = self._pending, None
+            self.state = GatewayState.IDLE
+            return [*out, *self._skip_closed_round(pending)]
+        if self.round is not None and self.results.closed_above(self.round.record.hash):
+            out += self._to_round(ev.UpstreamRoundClosed(), now)
+        return out
+
+    def _publish_results(self) -> list[ev.Instruction]:
+        """Publish the results of the last rounds if they have changed."""
+        before, self._published_results = self._published_results, self.results.published()
+        return [ev.PublishResults(self._published_results)] if self._published_results != before else []
+
+    def _take_round_end(self, event: ev.RoundEndArrived, now: int) -> list[ev.Instruction]:
+        if event.raw == self._published:
+            return []
+        if event.round < self.last_round:
+            return [ev.CountRejection(f"end of round {event.round}", RejectReason.REPLAYED)]
+        record = self.round.record if self.round else None
+        if record is not None and event.round == record.plan.round and event.plan != record.hash:
+            return [ev.CountRejection(f"end of round {event.round}", RejectReason.WRONG_PLAN)]
+        over = self._end(now)
+        self._remember_round(event.signer, event.round)
+        self._published = event.raw
+        self._schedule_device_count(now)
+        return [*over, ev.RelayPlan(event.raw)]
+
+    def _remember_round(self, signer: bytes, round: int) -> None:
+        self.last_round = self.counted[signer] = round
+
+    def _forget_removed_coordinators(self, listed: frozenset[bytes], now: int) -> list[ev.Instruction]:
+        gone = frozenset(key for key in self.counted if key and key not in listed)
+        if not gone:
+            return []
+        for key in gone:
+            del self.counted[key]
+        floor = max(self.counted.values(), default=0)
+        out: list[ev.Instruction] = []
+        if self.last_round > floor:
+            # Round numbers only grow, so an open round has the highest and belongs to a removed coordinator.
+            out = [*self._end(now), ev.RelayPlan(b"")]
+            self._published = b""
+            self._schedule_device_count(now)
+            self.last_round = floor
+            if self.previous.round > floor:
+                self.previous = PreviousRound()
+        return [*out, ev.LowerRound(round=floor, forget=gone)]
+
+    # --- Members -------------------------------------------------------------------------------------------------
+
+    def _take_report(
+        self, event: ev.PresenceArrived | ev.DeviceCountArrived | ev.DeviceListArrived, now: int
+    ) -> list[ev.Instruction]:
+        match event:
+            case ev.DeviceListArrived(member=gateway, devices=devices):
+                self.listing.take(gateway, devices, now)
+                return []
+            case ev.DeviceCountArrived(member=gateway, device_count=device_count):
+                if self.members.take_device_count(gateway, device_count, now=now):
+                    self._schedule_device_count(now)
+                return []
+            case ev.PresenceArrived(member=member, kind=kind, presence=presence):
+                news = self.members.take_presence(kind, member, presence, now=now)
+                self._roll_call.hear((kind, member))
+                # A device repeats its presence when it may have missed a message.
+                told: list[ev.Instruction] = []
+                if kind is MemberKind.DEVICE and presence is not None:
+                    told = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
+                if not news:
+                    return told
+                self._schedule_device_count(now)
+                self.listing.schedule(now)
+                state = self.members.state(kind, member)
+                transfer = presence.transfer if presence else ""
+                changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
+                return [*told, *self._to_round(changed, now)]
+
+    def _end_roll_call(self, now: int) -> list[ev.Instruction]:
+        """Apply the wills that a restarted broker has lost."""
+        out: list[ev.Instruction] = []
+        if silent := self._roll_call.take_silent(now):
+            for (kind, name), presence in self.members.connected().items():
+                if (kind, name) in silent:
+                    will = replace(presence, state=MemberState.LOST, since=now)
+                    out += self._take_report(ev.PresenceArrived(kind=kind, member=name, presence=will), now)
+        return out
+
+    def _send_devices(self, now: int) -> list[ev.Instruction]:
+        due = self.listing.next_deadline()
+        if due is None or now < due or not self._connected:
+            return []
+        if self.round is not None:
+            # Devices that have not answered yet keep the outcome of the round before.
+            answered = {
+                name: each for name, each in self.round.outcomes().items() if each[0] is not DeviceOutcome.SILENT
+            }
+            self.listing.take_outcomes(self.round.record.plan, answered, now)
+        return [ev.PublishDevices(self.listing.make(now))]
+
+    def _schedule_device_count(self, now: int) -> None:
+        # The clock may have been set back since the last device count.
+        due = max(now + DEVICE_COUNT_SOON, min(now, self._device_count_sent) + DEVICE_COUNT_EVERY)
+        self._device_count_due = due if self._device_count_due is None else min(due, self._device_count_due)
+
+    def _send_device_count(self, now: int) -> list[ev.Instruction]:
+        if self._device_count_due is None or now < self._device_count_due or not self._connected:
+            return []
+        rnd = self.round
+        device_count = self.members.device_count(
+            self.site,
+            model_version=self.served.version if self.served else 0,
+            round=rnd.record.plan.round if rnd else 0,
+            answered=rnd.answered if rnd else 0,
+            expected=rnd.answers_wanted if rnd else 0,
+            awaited=rnd.awaited if rnd else (),
+            until=close_time(rnd.record.plan, rnd.context.level) if rnd else 0,
+        )
+        self._device_count_due = None
+        if device_count == self._device_count:
+            return []
+        self._device_count, self._device_count_sent = device_count, now
+        return [ev.PublishDeviceCount(device_count)]
+
+    def _tell_revoked(self, device: str, presence: Presence) -> list[ev.Instruction]:
+        """Notify a connected or sleeping device if its certificate is revoked, since the short list omits it."""
+        if presence.serial not in self._revocations.serials or presence.state in (
+            MemberState.LOST,
+            MemberState.DISCONNECTED,
+        ):
+            return []
+        return [ev.TellRevoked(device, presence.serial, self._revocations.version)]
+
+    def _apply_revocations(self, event: ev.RevocationsChanged, now: int) -> list[ev.Instruction]:
+        self._revocations = event
+        out = self._to_round(event, now)
+        for name, device in self.members.devices():
+            out += self._tell_revoked(name, device.presence)
+        for kind, member in self.members.revoke(event.serials):
+            self._schedule_device_count(now)
+            self.listing.schedule(now)
+            out += self._to_round(ev.MemberChanged(kind=kind, member=member, state=None), now)
+        return out

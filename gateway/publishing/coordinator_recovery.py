@@ -1,0 +1,93 @@
+"""Help a coordinator recover, such as after a restore, by sending its own lost messages and model back to it.
+
+If the coordinator sends an outdated message, the gateway returns the newer ones byte for byte. The coordinator verifies
+them, and then asks for the chunks of the model one by one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
+from fleetfed.shared.system.files import overwrite
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import Held, Need
+from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
+
+
+class HeldMessages:
+    """The coordinator's latest messages that a gateway has.
+
+    Args:
+        state: the gateway's state directory.
+        relay: holds the manifest and its objects.
+        upstream: topics of the site above; nothing is sent unless it is the coordinator's.
+        trust: returns the trust metadata.
+        publish: sends a payload as `Verb.HELD`.
+    """
+
+    def __init__(
+        self,
+        state: Path,
+        relay: Relay,
+        upstream: SiteTopics,
+        *,
+        trust: Callable[[], bytes],
+        publish: Callable[[bytes], Awaitable[None]],
+    ) -> None:
+        self._plan, self._revoked = state / "plan.bin", state / "revoked.bin"
+        self._relay = relay
+        self._upstream = upstream
+        self._trust = trust
+        self._publish = publish
+        self._offered = False
+        self._need: Need | None = None
+        self._due = asyncio.Event()
+
+    def keep_plan(self, message: bytes) -> None:
+        """Keep the plan with the highest round, or its end. It needs no sync: the coordinator verifies it."""
+        if self._upstream.site == CLOUD_SITE:
+            overwrite(self._plan, message)
+
+    def offer(self) -> None:
+        """Send the latest messages soon."""
+        self._offered = self._upstream.site == CLOUD_SITE
+        self._due.set()
+
+    def fetch(self, need: Need) -> None:
+        """Send the requested chunks soon; the latest messages instead, if the object is not here."""
+        self._need = need
+        self._due.set()
+
+    async def run(self) -> None:
+        """Send what is due, one message at a time, until cancelled."""
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            found: dict[str, bytes] = {}
+            need, self._need = self._need, None
+            if need is not None:
+                chunks = self._relay.read_chunks(need)
+                found = {self._upstream.blob(need.digest, index): chunk for index, chunk in chunks.items()}
+                self._offered = self._offered or not found
+            if self._offered:
+                self._offered = False
+                found |= self._messages()
+            # The coordinator repeats its request, and its older messages.
+            with contextlib.suppress(SessionLostError, PublishRejectedError):
+                for topic, payload in found.items():
+                    await self._publish(codec.encode(Held(topic=topic, payload=payload)))
+
+    def _messages(self) -> dict[str, bytes]:
+        revoked, plan = (path.read_bytes() if path.exists() else b"" for path in (self._revoked, self._plan))
+        found = {
+            Broadcast.TRUST: self._trust(),
+            Broadcast.REVOKED: revoked,
+            Broadcast.PLAN: plan,
+            Broadcast.MODEL: self._relay.signed_manifest,
+        }
+        return {self._upstream.broadcast(what): payload for what, payload in found.items() if payload}

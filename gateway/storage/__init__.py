@@ -1,0 +1,1 @@
+"""What survives a restart: the open round, and the site's devices."""

@@ -1,0 +1,57 @@
+"""The record of a round in the journal."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from fleetfed_testing.round_events import (
+    HASH,
+    PLAN,
+    commit,
+    name_of,
+)
+
+from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
+from fleetfed.shared.wire.envelope import Digest
+from fleetfed.shared.wire.limits import MAX_TALLY
+
+FINAL = commit("d0", "d1", "d3", "x", "y")
+
+
+def test_round_state_is_derived_from_the_saved_fields() -> None:
+    record = SavedRound(plan=PLAN, hash=HASH)
+    assert record.state() is RoundState.OPEN
+    record.proposal = SentMessage(name_of("proposal"), Digest(b""))
+    assert record.state() is RoundState.PROPOSED
+    record.commit = FINAL
+    assert record.state() is RoundState.COMMITTED
+    record.reveal = SentMessage(name_of("reveal"), Digest(b""))
+    assert record.state() is RoundState.REVEALED
+    record.answered = True
+    assert record.state() is RoundState.CLOSED
+
+
+def accepted(*devices: str) -> dict[str, AcceptedUpdate]:
+    return {each: AcceptedUpdate(name_of(f"{each}/0"), Digest(b""), serial=1, size=1, owner=each) for each in devices}
+
+
+def test_commit_restricts_local_and_child_members_to_those_it_lists() -> None:
+    below = ChildContribution(name_of("proposal"), frozenset({name_of("x/0"), name_of("z/0")}))
+    record = SavedRound(plan=PLAN, hash=HASH, accepted=accepted("d0", "d2"), children={"g-1": below})
+    assert (set(record.own_part()), record.child_part("g-1")) == ({name_of("d0/0"), name_of("d2/0")}, frozenset())
+    record.commit = FINAL
+    assert (record.own_part(), record.child_part("g-1")) == ((name_of("d0/0"),), frozenset({name_of("x/0")}))
+
+
+def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -> None:
+    below = ChildContribution(name_of("proposal"), frozenset(), declined={"busy": 2}, rejected={"late": 3})
+    record = SavedRound(
+        plan=PLAN, hash=HASH, accepted=accepted("a"), declined={"a": "busy", "b": "busy"}, children={"g-1": below}
+    )
+    assert record.tallies(Counter(late=1)) == ({"busy": 3}, {"late": 4})
+
+
+def test_tallies_stay_within_proposal_limits_for_any_child_report() -> None:
+    below = ChildContribution(name_of("proposal"), frozenset(), rejected={str(n): MAX_TALLY for n in range(64)})
+    _, rejected = SavedRound(plan=PLAN, hash=HASH, children={"g-1": below}).tallies(Counter({"0": 1, "late": 1}))
+    assert rejected == below.rejected
