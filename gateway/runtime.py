@@ -603,7 +603,7 @@ class Gateway(Service):
             "mode": rnd.record.plan.mode if rnd else self.machine.previous.mode,
             "aborted": rnd.record.aborted if rnd else self.machine.previous.aborted,
             "answered": rnd.answered if rnd else 0,
-            "expected": len(rnd.expected) if rnd else 0,
+            "expected": rnd.devices.tally.expected if rnd else 0,
             "level": self.machine.members.level,
             "journal_commits": self.writer.commits,
             "trust": self.trust.status(self.clock()),

@@ -466,7 +466,7 @@ class InstructionExecutor:
             outliers=outliers,
             longest=longest,
             processor=processor,
-            waited=dict(islice(chain(rnd.waited().items(), *(each.waited.items() for each in below)), MAX_LISTED)),
+            waited=dict(islice(chain(rnd.late_starts().items(), *(each.waited.items() for each in below)), MAX_LISTED)),
         )
         message = self._sign(MessageKind.PROPOSE, proposal)
         made = ev.ProposalMade(plan=order.plan, message_id=message.id, header=message.header.hash, raw=message.encode())

@@ -350,7 +350,7 @@ class GatewayReceiver:
         if header is not None:
             self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, error.reason, error.detail)
         if kind is MemberKind.DEVICE and self._machine.round is not None:
-            self._machine.round.note_rejection(member, error.reason)
+            self._machine.round.devices.record_rejection(member, error.reason)
         if error.reason in _SENDER_FAULTS:
             # Every round would otherwise wait for this member until its deadline.
             self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))

@@ -2,7 +2,8 @@
 
 Rules (docs/reference/protocol.md, Gateway 2 to 7):
 
-- ``open``: updates, declines and proposals from below are accepted. `closing` decides when it closes.
+- ``open``: updates, declines and proposals from below are accepted. Each invited member has one record
+  (`round.participant`). From these, `round.closing` decides when the round closes.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
 - ``committed``: waits for the reveals of the gateways below that have members in the commit.
 - ``revealed``: the reveal is sent again until its receipt. If this gateway, or one below, must reject the commit by the
@@ -16,15 +17,17 @@ after a crash they are read from the journal (`SavedRound`), never made again.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, assert_never
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.modes.select import rules_of
-from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, SiteProgress, answer_time, close_time, closes_at
+from fleetfed.gateway.round import report
+from fleetfed.gateway.round.closing import SiteProgress, closes_at, site_deadline, stragglers_had_time, waits_for
 from fleetfed.gateway.round.participants import Participants
+from fleetfed.gateway.round.retry import RetryTimer
 from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -32,19 +35,13 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import MessageId, SignedHeader
-from fleetfed.shared.wire.messages import READING_DATA, MemberState
-from fleetfed.shared.wire.selection import check_invited, is_invited
+from fleetfed.shared.wire.selection import check_invited
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension, model_hash
 
-RETRY: Final = 5_000
-"""Milliseconds until an unanswered message is sent again; doubled up to `RETRY_CAP`."""
-RETRY_CAP: Final = 60_000
 KEPT: Final = 24 * 3_600_000
 """Milliseconds after the plan's expiry after which a round without its commit, or without a sum from below, deletes
 bodies and keys. The coordinator has closed it long before, but may be unreachable."""
-_LATE_START: Final = 5_000
-"""Milliseconds from which a proposal reports that a device became ready after the round had opened."""
 NEVER: Final = 1 << 62
 """A time in unix milliseconds that never comes."""
 
@@ -87,6 +84,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         now: unix milliseconds.
         connected: whether there is a connection to the tier above.
 
+    Attributes:
+        record: everything that survives a crash.
+        devices, gateways: the record of each invited member.
+        rules: what differs between plain and secure rounds.
+        comparison: the outliers among plain updates; set as the round closes.
+        rejected: the number of rejected updates and declines, by reason.
+
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
     """
@@ -120,38 +124,33 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.context = context
         self.comparison = SiteComparison()
         self.rejected: Counter[str] = Counter()
-        self._rejected_devices: dict[str, str] = {}
+
+        if attendance is None:
+            attendance = {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
+        present_devices = record.devices.union(devices)
+        present_gateways = record.gateways.union(gateways)
+        self.devices = Participants(
+            attendance[MemberKind.DEVICE],
+            present=present_devices,
+            answered=[*record.accepted, *record.declined],
+            delayed=set(delayed),
+            away=away,
+            is_invited=record.invites,
+        )
+        # Plans select devices only. Every gateway takes part.
+        self.gateways = Participants(attendance[MemberKind.GATEWAY], present=present_gateways, answered=record.children)
+
         self._opened = now
-        self._connected = connected
+        self._opened_empty = not (present_devices or present_gateways or record.children)
         self._closed_above = False
         self._reconnect_time = 0
-        self._retry_at: int | None = None
-        self._wait = RETRY
+        self._connected = connected
+        self._retry = RetryTimer()
         self._revoked: Container[int] = frozenset()
+
+        # These follow from the accepted updates. Computing them for every message would take too long.
         self._bytes = sum(update.size for update in record.accepted.values())
-        self._device_of = {update.message_id: device for device, update in record.accepted.items()}
-        attendance = attendance or {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
-        present = record.devices.union(devices)
-        selected, answered = filter(self._selected, present), record.accepted.keys() | record.declined.keys()
-        self._participants = {
-            MemberKind.DEVICE: Participants(selected, answered, attendance[MemberKind.DEVICE]),
-            MemberKind.GATEWAY: Participants(
-                record.gateways.union(gateways), record.children, attendance[MemberKind.GATEWAY]
-            ),
-        }
-        self.expected = self._participants[MemberKind.DEVICE].expected
-        self.expected_gateways = self._participants[MemberKind.GATEWAY].expected
-        self._devices = self._participants[MemberKind.DEVICE]
-        self._empty_site = not present and not self._participants[MemberKind.GATEWAY]
-        self._reading: set[str] = set()
-        self._delayed = self._devices.awaited.intersection(delayed)
-        away = away or {}
-        self._away = set(filter(self._selected, away.keys() - self.expected))
-        self._occasional = {name for name in self._away if away[name]}
-        self._devices.absent -= self._away
-        self._ready = set(present - away.keys())
-        self._ready_at: dict[str, int] = {}
-        self._started = now
+        self._message_ids = {update.message_id for update in record.accepted.values()}
         self._shortfall = self._count_shortfall()
 
     def _decide(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
@@ -166,7 +165,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             case ev.ChildProposalRepeated():
                 return self._answer_child_again(event)
             case ev.MemberChanged():
-                return self._update_participants(event, now)
+                return self._take_presence(event, now)
             case ev.SiteConnected(settled, awake):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._close_if_due(now)
@@ -198,11 +197,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 return []
             case ev.UpstreamConnected():
                 self._connected = True
-                self._wait = RETRY
+                self._retry.reset_backoff()
                 return self._send_again(now)
             case ev.UpstreamLost():
                 self._connected = False
-                self._retry_at = None
+                self._retry.stop()
                 return []
             case TimerFired():
                 return self._fire_timer(now)
@@ -238,17 +237,24 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if self.is_full and device not in self.record.accepted:
             detail = f"the round already has {self.contributors} contributors"
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
-        if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
+        if self.state is not RoundState.OPEN or now >= self.deadline:
             raise RemoteProtocolError(
                 RejectReason.LATE, f"this gateway is no longer accepting updates for this round (state: {self.state})"
             )
         if device in self.record.accepted:
             raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
         # Senders choose their message ids, and journal and commit identify updates by these alone.
-        if message_id in self._device_of or any(message_id in c.members for c in self.record.children.values()):
+        if self._known({message_id}):
             raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has the same message ID")
         if self._bytes + size > self.context.journal_limit:
             raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._bytes} bytes)")
+
+    def _known(self, message_ids: Set[MessageId]) -> set[MessageId]:
+        """Return those of these updates that the round has, from its devices or from gateways below."""
+        known = self._message_ids.intersection(message_ids)
+        for child in self.record.children.values():
+            known |= child.members.intersection(message_ids)
+        return known
 
     def _take_update(self, event: ev.UpdateArrived, now: int) -> list[ev.Instruction]:
         old = self.record.accepted.get(event.member)
@@ -264,20 +270,16 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.record.accepted[event.member] = AcceptedUpdate(
             event.message_id, event.header, event.serial, event.size, event.owner, event.length
         )
-        self._device_of[event.message_id] = event.member
+        self._message_ids.add(event.message_id)
         self._bytes += event.size
-        self._record_answer(event.member, now)
+        if self._shortfall:
+            self._shortfall = self._count_shortfall()
+        self.devices.record_answer(event.member, now)
         self._await_reconnects(now)
         return [ev.StoreUpdate(event), *self._close_if_due(now)]
 
-    def _record_answer(self, device: str, now: int) -> None:
-        self._devices.record_answer(device, now)
-        for devices in (self._delayed, self._reading, self._away, self._occasional):
-            devices.discard(device)
-        if self._shortfall:
-            self._shortfall = self._count_shortfall()
-
     def _count_shortfall(self) -> int:
+        """Return how many updates a masked sum still needs. Those of revoked devices will be withdrawn."""
         valid = (each for each in self.record.accepted.values() if each.serial not in self._revoked)
         return self.rules.shortfall([each.owner for each in valid])
 
@@ -289,17 +291,17 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _take_decline(self, event: ev.DeclineArrived, now: int) -> list[ev.Instruction]:
         if event.member in self.record.declined or self.state is not RoundState.OPEN:
             return [ev.Confirm(event)]
-        if not self._selected(event.member):
+        if not self.record.invites(event.member):
             return [self._reject_device(event, RejectReason.NOT_SELECTED)]
         self.record.declined[event.member] = event.reason
-        self._record_answer(event.member, now)
+        self.devices.record_answer(event.member, now)
         return [ev.StoreDecline(event), *self._close_if_due(now)]
 
     def _reject_device(
         self, event: ev.UpdateArrived | ev.DeclineArrived, reason: RejectReason, detail: str = ""
     ) -> ev.Reject:
         self.rejected[reason] += 1
-        self.note_rejection(event.member, reason)
+        self.devices.record_rejection(event.member, reason)
         return ev.Reject(event, reason, detail)
 
     def _take_child_proposal(self, event: ev.ChildProposalArrived, now: int) -> list[ev.Instruction]:
@@ -310,22 +312,16 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.Reject(event, RejectReason.CONFLICT, "another proposal from this gateway was already accepted")]
         if self.state is not RoundState.OPEN:
             return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
-        if members & self._device_of.keys() or any(members & child.members for child in self.record.children.values()):
-            return [
-                ev.Reject(event, RejectReason.CONFLICT, "some of its updates were already accepted from another sender")
-            ]
+        if self._known(members):
+            detail = "some of its updates were already accepted from another sender"
+            return [ev.Reject(event, RejectReason.CONFLICT, detail)]
         if self.contributors + len(members) > self.record.plan.quorum.cohort_cap:
-            return [
-                ev.Reject(
-                    event,
-                    RejectReason.COHORT_FULL,
-                    f"{self.contributors} + {len(members)} updates exceed the cohort cap",
-                )
-            ]
+            detail = f"{self.contributors} + {len(members)} updates exceed the cohort cap"
+            return [ev.Reject(event, RejectReason.COHORT_FULL, detail)]
         self.record.children[event.member] = ChildContribution(
             event.message_id, members, event.declined, event.rejected
         )
-        self._participants[MemberKind.GATEWAY].record_answer(event.member, now)
+        self.gateways.record_answer(event.member, now)
         return [ev.StoreChildProposal(event), *self._close_if_due(now)]
 
     def _answer_child_again(self, event: ev.MemberMessage) -> list[ev.Instruction]:
@@ -333,103 +329,65 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.RelayCommit(event.member)]
         return [ev.Confirm(event)]
 
-    def _update_participants(self, event: ev.MemberChanged, now: int) -> list[ev.Instruction]:
+    def _take_presence(self, event: ev.MemberChanged, now: int) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN:
             return []
-        kind, name = event.kind, event.member
-        # Plans select devices only; every gateway takes part. Sleeping members join too: after a start, the plan that
-        # the broker has queued arrives before their retained presence.
-        if event.state in (MemberState.READY, MemberState.SLEEPING) and (
-            kind is MemberKind.GATEWAY or self._selected(name)
-        ):
-            self._participants[kind].join(name)
-        elif event.state in (None, MemberState.DISCONNECTED, MemberState.RESTING, MemberState.NOT_READY):
-            self._participants[kind].leave(name)
-        if kind is MemberKind.DEVICE and self.may_answer(name):
-            self._track_device(event, now)
+        participants = self.devices if event.kind is MemberKind.DEVICE else self.gateways
+        participants.record_presence(event.member, event.state, event.transfer, now)
         return self._close_if_due(now)
-
-    def _track_device(self, event: ev.MemberChanged, now: int) -> None:
-        """Record since when an invited device without an answer can train, or whether it may return."""
-        name, state, awaited = event.member, event.state, event.member in self._devices.awaited
-        if state is not MemberState.READY:
-            if state is MemberState.RESTING and name in self._ready:
-                self._away.add(name)
-            self._ready.discard(name)
-        elif name not in self._ready:
-            # Only the first start counts, so that a device that keeps restarting cannot hold up the round.
-            if awaited and name not in self._ready_at:
-                self._started = now
-            self._ready.add(name)
-            self._ready_at[name] = now
-        if awaited or state in (None, MemberState.DISCONNECTED, MemberState.NOT_READY):
-            self._away.discard(name)
-            self._occasional.discard(name)
-        if not awaited or state is MemberState.LOST:
-            self._delayed.discard(name)
-            self._reading.discard(name)
-        elif event.transfer == READING_DATA:
-            self._reading.add(name)
-        elif state is MemberState.SLEEPING or event.transfer:
-            self._delayed.add(name)
-
-    def _selected(self, device: str) -> bool:
-        return is_invited(self.record.hash, device, self.record.plan.eligibility, self.record.quarantined)
 
     # --- From open to proposed ---------------------------------------------------------------------------------------
 
     def _close_if_due(self, now: int) -> list[ev.Instruction]:
-        if self.state is not RoundState.OPEN or now < self._close_at():
+        if self.state is not RoundState.OPEN:
             return []
-        record, allowed = self.record, answer_time(self.record.plan)
-        trained = max(self._started, self.context.awake) + allowed if allowed else NEVER
-        in_vain = now >= min(close_time(record.plan, self.context.level), trained)
-        self._devices.round_over(in_vain=in_vain, unhelpful=self.failed & record.declined.keys())
-        self._participants[MemberKind.GATEWAY].round_over(in_vain=in_vain)
-        drop = self._withdraw(
-            {name for name, update in self.record.accepted.items() if update.serial in self._revoked},
-            RejectReason.REVOKED,
-        )
-        lengths = {name: update.length for name, update in self.record.accepted.items() if update.length is not None}
+        record, progress = self.record, self._progress()
+        if now < closes_at(record.plan, progress):
+            return []
+
+        had_time = stragglers_had_time(record.plan, progress, now)
+        self.devices.update_attendance(had_time=had_time, unhelpful=self.failed & record.declined.keys())
+        self.gateways.update_attendance(had_time=had_time)
+
+        revoked = {name for name, update in record.accepted.items() if update.serial in self._revoked}
+        drop = self._withdraw(revoked, RejectReason.REVOKED)
+        lengths = {name: update.length for name, update in record.accepted.items() if update.length is not None}
         self.comparison = self.rules.compare(lengths)
         drop += self._withdraw(set(self.comparison.outliers), RejectReason.OUTLIER)
-        self.state = RoundState.PROPOSED
-        declined, rejected = self.record.tallies(self.rejected)
-        return [*drop, ev.MakeProposal(plan=self.record.hash, declined=declined, rejected=rejected)]
 
-    def _close_at(self) -> int:
-        """Return the time at which the open round closes if nothing more arrives, in unix milliseconds."""
-        plan, context, devices = self.record.plan, self.context, self._devices
-        progress = SiteProgress(
-            opened=self._opened,
-            latest=close_time(plan, context.level),
-            earliest=max(context.settled, self._opened + EMPTY_SITE_WAIT if self._empty_site and not devices else 0),
-            started=max(self._started, context.awake),
-            last_answer=devices.last_answer,
-            over=self._closed_above or self.is_full,
-            gateways=len(self._participants[MemberKind.GATEWAY].awaited),
+        self.state = RoundState.PROPOSED
+        declined, rejected = record.tallies(self.rejected)
+        return [*drop, ev.MakeProposal(plan=record.hash, declined=declined, rejected=rejected)]
+
+    def _progress(self) -> SiteProgress:
+        return SiteProgress(
+            devices=self.devices.tally,
             updates=len(self.record.accepted),
-            declines=self.answered - len(self.record.accepted),
             shortfall=self._shortfall,
-            awaited=len(devices.awaited),
-            delayed=len(self._delayed),
-            reading=len(self._reading),
-            away=len(self._away),
-            occasional=len(self._occasional),
-            absent=len(devices.absent),
+            awaited_gateways=self.gateways.tally.awaited,
+            opened=self._opened,
+            deadline=self.deadline,
+            settled=self.context.settled,
+            last_start=max(self.devices.last_start, self.context.awake),
+            last_answer=self.devices.last_answer,
+            opened_empty=self._opened_empty,
+            must_close=self._closed_above or self.is_full,
         )
-        return closes_at(plan, progress)
 
     def _withdraw(self, devices: set[str], reason: RejectReason) -> list[ev.Instruction]:
         """Withdraw accepted updates before the proposal."""
-        void = [self.record.accepted.pop(name) for name in sorted(devices)]
-        self._rejected_devices |= dict.fromkeys(devices, str(reason))
-        for update in void:
-            del self._device_of[update.message_id]
-            self._bytes -= update.size
-            self.rejected[reason] += 1
+        if not devices:
+            return []
+        withdrawn = []
+        for name in sorted(devices):
+            update = self.record.accepted.pop(name)
             self.record.void[update.message_id] = str(reason)
-        return [ev.DropUpdates(tuple(each.message_id for each in void), str(reason))] if void else []
+            self._message_ids.remove(update.message_id)
+            self._bytes -= update.size
+            self.devices.record_rejection(name, reason)
+            self.rejected[reason] += 1
+            withdrawn.append(update.message_id)
+        return [ev.DropUpdates(tuple(withdrawn), str(reason))]
 
     def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
         assert self.state is RoundState.PROPOSED, "only a closed round is proposed"
@@ -439,7 +397,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     # --- From proposed to committed ----------------------------------------------------------------------------------
 
     def _take_commit(self, commit: ev.CommitArrived) -> list[ev.Instruction]:
-        proposal, ours = self.record.proposal, self.context.direct and commit.gateway == self.context.gateway
+        proposal = self.record.proposal
+        ours = self.context.direct and commit.gateway == self.context.gateway
         if proposal is None:
             if not ours or self.state is not RoundState.OPEN:
                 return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
@@ -448,12 +407,9 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return self._abort(commit, RejectReason.NOT_PROPOSED, detail, alarm=True)
         if self.context.direct:
             if not ours or commit.proposal != proposal.header:
-                return [
-                    ev.CountRejection(
-                        "commit", RejectReason.NOT_PROPOSED, f"it refers to another proposal (from {commit.gateway})"
-                    )
-                ]
-            unknown = commit.members.difference(self._device_of, *(c.members for c in self.record.children.values()))
+                detail = f"it refers to another proposal (from {commit.gateway})"
+                return [ev.CountRejection("commit", RejectReason.NOT_PROPOSED, detail)]
+            unknown = commit.members - self._known(commit.members)
             if unknown:
                 detail = f"it includes {len(unknown)} updates that this gateway did not propose"
                 return [ev.CountRejection("commit", RejectReason.NOT_PROPOSED, detail, alarm=True)]
@@ -465,14 +421,17 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return self._abort(commit, error.reason, error.detail, alarm=True)
         self.record.commit = commit
         self.state = RoundState.COMMITTED
-        self._retry_at = None
-        left_out = tuple(sorted(self._device_of.keys() - commit.members))
-        return [
-            ev.StoreCommit(commit.raw),
-            *(ev.RelayCommit(name) for name, child in sorted(self.record.children.items()) if child.members),
-            *([ev.DropUpdates(left_out)] if left_out else []),
-            *self._reveal_if_whole(),
-        ]
+        self._retry.stop()
+        instructions = [ev.StoreCommit(commit.raw), *self._relay_commit()]
+        left_out = self._message_ids - commit.members
+        if left_out:
+            instructions.append(ev.DropUpdates(tuple(sorted(left_out))))
+        return [*instructions, *self._reveal_if_whole()]
+
+    def _relay_commit(self) -> list[ev.Instruction]:
+        """Pass the commit to the gateways below that have proposed updates, and have not revealed them."""
+        children = sorted(self.record.children.items())
+        return [ev.RelayCommit(name) for name, child in children if child.members and child.reveal is None]
 
     def _take_commit_again(self, event: ev.CommitArrived, now: int) -> list[ev.Instruction]:
         if self.record.commit is not None and event.header == self.record.commit.header:
@@ -533,7 +492,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return []
         self.record.reveal = SentMessage(event.message_id, commit.header)
         self.state = RoundState.REVEALED
-        self._wait = RETRY
+        self._retry.reset_backoff()
         store = ev.StoreRejection(commit.raw, aborted, event.raw) if aborted else ev.StoreReveal(event.raw)
         return [store, *self._send(ev.SendReveal(), now)]
 
@@ -541,10 +500,9 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _send(self, message: ev.SendProposal | ev.SendReveal, now: int) -> list[ev.Instruction]:
         if not self._connected:
-            self._retry_at = None
+            self._retry.stop()
             return []
-        self._retry_at = now + self._wait
-        self._wait = min(2 * self._wait, RETRY_CAP)
+        self._retry.start(now)
         return [message]
 
     def _send_again(self, now: int) -> list[ev.Instruction]:
@@ -561,11 +519,10 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.ResumeUpload(event.held)]
         if self.state is RoundState.PROPOSED and event.reason is None and self.contributors:
             # The proposal is stored upstream. The commit may take long, so the proposal is repeated rarely.
-            self._wait = RETRY_CAP
-            self._retry_at = now + self._wait
+            self._retry.start_longest(now)
             return []
         self.state = RoundState.CLOSED
-        self._retry_at = None
+        self._retry.stop()
         rejected = []
         if event.reason is not None:
             rejected = [ev.CountRejection("own proposal or reveal", event.reason, event.detail)]
@@ -574,19 +531,19 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def next_deadline(self) -> int | None:
         """Return when to close the round, to send a message again, or to give up; in unix milliseconds."""
         if self.state is RoundState.OPEN:
-            return self._close_at()
-        void = self._give_up_at()
-        return void if self._retry_at is None else self._retry_at if void is None else min(void, self._retry_at)
+            return closes_at(self.record.plan, self._progress())
+        times = [time for time in (self._retry.due, self._give_up_at()) if time is not None]
+        return min(times, default=None)
 
     def _fire_timer(self, now: int) -> list[ev.Instruction]:
         if self.state is RoundState.OPEN:
             return self._close_if_due(now)
-        void = self._give_up_at()
-        if void is not None and now >= void:
+        give_up_at = self._give_up_at()
+        if give_up_at is not None and now >= give_up_at:
             self.state = RoundState.CLOSED
-            self._retry_at = None
+            self._retry.stop()
             return [ev.StoreAnswered()]
-        if self._retry_at is not None and now >= self._retry_at:
+        if self._retry.due is not None and now >= self._retry.due:
             return self._send_again(now)
         return []
 
@@ -598,13 +555,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """Return instructions that a crash may have left undone; call this once the sum was rebuilt."""
         if self.state is not RoundState.COMMITTED:
             return []
-        children = sorted(self.record.children.items())
-        return [
-            *(ev.RelayCommit(name) for name, child in children if child.members and child.reveal is None),
-            *self._reveal_if_whole(),
-        ]
+        return [*self._relay_commit(), *self._reveal_if_whole()]
 
     # --- Queries -----------------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        """When the round closes here in any case, in unix milliseconds."""
+        return site_deadline(self.record.plan, self.context.level)
 
     @property
     def contributors(self) -> int:
@@ -626,60 +584,43 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """Members that the round stays open for."""
         if self.state is not RoundState.OPEN:
             return set()
-        away = self._away if self._shortfall else self._occasional
-        return away.union(*(each.awaited for each in self._participants.values()))
+        devices = {name for name, each in self.devices.items() if waits_for(each, shortfall=self._shortfall)}
+        gateways = {name for name, each in self.gateways.items() if waits_for(each)}
+        return devices | gateways
 
     @property
     def answers_wanted(self) -> int:
         """The number of expected devices, or more if the cohort needs some that are away."""
-        return max(len(self.expected), min(self.answered + self._shortfall, len(self.expected) + len(self._away)))
+        tally = self.devices.tally
+        needed = self.answered + self._shortfall
+        return max(tally.expected, min(needed, tally.expected + tally.away))
 
     @property
     def failed(self) -> set[str]:
-        """Invited devices without an update, if the sum lacks its cohort. Declines count only if others trained."""
+        """The devices that left the sum below its minimum cohort; none if it has that cohort."""
         if not self._shortfall:
             return set()
-        return (self.expected | self._devices.absent).difference(self.record.accepted or self.record.declined)
+        return report.without_update(self.record, self.devices)
 
     def may_answer(self, device: str) -> bool:
         """Return whether a device is invited, and has not answered."""
-        return device not in self.record.accepted and device not in self.record.declined and self._selected(device)
+        return device not in self.record.accepted and device not in self.record.declined and self.record.invites(device)
 
-    def waited(self) -> dict[str, int]:
+    def late_starts(self) -> dict[str, int]:
         """Return the seconds from the plan's opening until each late contributor could start to train."""
-        waits = (
-            (name, self._ready_at.get(name, self._opened) - self.record.plan.opened) for name in self.record.accepted
-        )
-        return {name: wait // 1000 for name, wait in waits if wait >= _LATE_START}
-
-    def note_rejection(self, device: str, reason: RejectReason) -> None:
-        """Record why the last message of a device was rejected, if the round invites that device."""
-        if device in self.expected:
-            self._rejected_devices[device] = str(reason)
+        return report.late_starts(self.record, self.devices, opened=self._opened)
 
     def outcomes(self) -> dict[str, tuple[DeviceOutcome, str]]:
-        """Return for each invited device how the round ended, and why.
-
-        In a DP round, reasons that reveal something about a device's data are left out.
-        """
-        found = dict.fromkeys(self.expected, (DeviceOutcome.SILENT, ""))
-        found |= {device: (DeviceOutcome.REJECTED, reason) for device, reason in self._rejected_devices.items()}
-        for device, reason in self.record.declined.items():
-            found[device] = DeviceOutcome.DECLINED, self.rules.disclosed(reason)
-        commit = self.record.commit
-        for device, update in self.record.accepted.items():
-            found[device] = DeviceOutcome.ACCEPTED, ""
-            if commit is not None and update.message_id not in commit.members:
-                reason = commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
-                found[device] = DeviceOutcome.LEFT_OUT, reason
-        return found
+        """Return how the round ended for each expected or rejected device, and why."""
+        return report.outcomes(self.record, self.devices, self.rules.disclosed)
 
     def validate(self) -> None:
         """Assert every invariant."""
         record = self.record
         ids = [update.message_id for update in record.accepted.values()]
         assert len(set(ids)) == len(ids)
-        assert self._device_of == {update.message_id: device for device, update in record.accepted.items()}
+        assert self._message_ids == set(ids)
+        assert self.state is not RoundState.OPEN or self.devices.tally.answered == self.answered
         assert self._bytes == sum(update.size for update in record.accepted.values())
         assert self.contributors <= record.plan.quorum.cohort_cap
         assert self.state is not RoundState.OPEN or record.proposal is None

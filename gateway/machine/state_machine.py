@@ -28,7 +28,6 @@ from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.members.device_list import DeviceListing
 from fleetfed.gateway.members.roll_call import RollCall
 from fleetfed.gateway.members.site import Members
-from fleetfed.gateway.round.closing import close_time
 from fleetfed.gateway.round.results import SiteResults
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
@@ -289,19 +288,28 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if self.round.state is RoundState.OPEN and self.members.level > self.round.context.level:
             # After a start, a round may begin before the gateways below are known, and it must close later than theirs.
             self.round.context = replace(self.round.context, level=self.members.level)
+        was_open = self.round.state is RoundState.OPEN
         before = self.round.answered, self.round.state
         instructions = self.round.handle(event, now)
         if (self.round.answered, self.round.state) != before:
             self._schedule_device_count(now)
         if self.round.state is not RoundState.OPEN:
-            # Gateways below learn that the round accepts no more proposals. So do devices that could still train.
-            devices = [name for name, _ in self.members.devices()] if before[1] is RoundState.OPEN else []
-            devices += [event.member] if isinstance(event, ev.MemberChanged) and event.state else []
-            if (self.members.level or any(map(self.round.may_answer, devices))) and self.results.close(
-                self.round.record.hash
-            ):
-                instructions += self._publish_results()
+            instructions += self._announce_close(self.round, event, is_new=was_open)
         return instructions
+
+    def _announce_close(self, rnd: RoundMachine, event: ev.RoundEvent, *, is_new: bool) -> list[ev.Instruction]:
+        """Publish that the round accepts no more answers, as soon as there is a member that might still work on one."""
+        devices = []
+        if is_new:
+            devices = [name for name, _ in self.members.devices()]
+        if isinstance(event, ev.MemberChanged) and event.state:
+            devices.append(event.member)
+        has_gateways_below = self.members.level > 0
+        if not has_gateways_below and not any(map(rnd.may_answer, devices)):
+            return []
+        if not self.results.close(rnd.record.hash):
+            return []
+        return self._publish_results()
 
     def _answer_without_round(self, event: ev.RoundEvent) -> list[ev.Instruction]:
         """Answer a message of a round that is not open here, or keep it if its round may still come."""
@@ -321,8 +329,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     # --- Plans ---------------------------------------------------------------------------------------------------
 
     def _take_plan(self, event: ev.UpstreamPlanArrived, now: int) -> list[ev.Instruction]:
-        current = self._pending.hash if self._pending else self.round.record.hash if self.round else b""
-        if event.hash in (current, self.previous.hash):
+        current = self.round.record if self.round else self._pending
+        if event.hash == self.previous.hash or (current is not None and event.hash == current.hash):
             return []
         if self.results.closed_above(event.hash):
             return self._skip_closed_round(event)
@@ -345,7 +353,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
-        pending, served, self._undecided = self._pending, self.served, False
+        self._undecided = False
+        pending, served = self._pending, self.served
         version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
         if pending is None or version < pending.plan.model_version:
             return []
@@ -374,8 +383,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             hash=pending.hash,
             raw=pending.raw,
             sizes=sizes,
-            devices=tuple(sorted(rnd.expected)),
-            gateways=tuple(sorted(rnd.expected_gateways)),
+            devices=tuple(sorted(rnd.devices.expected())),
+            gateways=tuple(sorted(rnd.gateways.expected())),
             quarantined=pending.quarantined,
         )
         early, self._early_commit = self._early_commit, None
@@ -405,10 +414,13 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         ready: dict[str, str] = {}
         others: dict[str, str] = {}
         for name, each in self.members.available(plan, now).items():
-            if name not in event.quarantined:
-                (ready if each.state is MemberState.READY else others)[name] = (
-                    name if each.owner is None else each.owner
-                )
+            if name in event.quarantined:
+                continue
+            owner = name if each.owner is None else each.owner
+            if each.state is MemberState.READY:
+                ready[name] = owner
+            else:
+                others[name] = owner
         # A site with more devices than the sum can hold already has its cohort.
         crowded = plan is not event.plan and not below
         own = room if crowded else site_fraction(plan, event.hash, self.site, ready=ready, others=others)
@@ -446,7 +458,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _end(self, now: int) -> list[ev.Instruction]:
         """End the open round, and drop a plan that waits for its model."""
-        rnd, self._pending, self.round = self.round, None, None
+        rnd = self.round
+        self.round = None
+        self._pending = None
         self.state = GatewayState.IDLE
         if rnd is None:
             return []
@@ -584,7 +598,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             answered=rnd.answered if rnd else 0,
             expected=rnd.answers_wanted if rnd else 0,
             awaited=rnd.awaited if rnd else (),
-            until=close_time(rnd.record.plan, rnd.context.level) if rnd else 0,
+            until=rnd.deadline if rnd else 0,
         )
         self._device_count_due = None
         if device_count == self._device_count:

@@ -7,7 +7,8 @@ with a revoked certificate are left out: the broker rejects them, but retains th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest
 from typing import Final
@@ -213,8 +214,11 @@ class Members:
             for name, each in self.devices()
             if each.state in INVITED and labels.items() <= each.presence.labels.items()
         ]
-        below = (each.device_count for each in self._known[MemberKind.GATEWAY].values() if each.state in INVITED)
-        return own, _bounded(0, (device_count.ready + device_count.sleeping for device_count in below if device_count))
+        below = 0
+        for gateway in self._known[MemberKind.GATEWAY].values():
+            if gateway.state in INVITED and gateway.device_count:
+                below += gateway.device_count.ready + gateway.device_count.sleeping
+        return own, _bounded(below)
 
     def available(self, plan: Plan, now: int) -> dict[str, Member]:
         """Return the devices that have the plan's labels, and can be expected to answer before its deadline."""
@@ -289,39 +293,38 @@ class Members:
             awaited: members of this site that it waits for.
             until: when it stops waiting for them, at the latest, in unix milliseconds.
         """
-        own = self._known[MemberKind.DEVICE]
-        gateways = [
-            (member.state, member.device_count)
-            for member in self._known[MemberKind.GATEWAY].values()
-            if member.device_count
-        ]
-        below = [device_count for _, device_count in gateways]
-        ready = [device_count for state, device_count in gateways if state in INVITED]
-        away = [device_count for state, device_count in gateways if state not in INVITED]
-
-        def states(state: MemberState) -> int:
-            return sum(member.state is state for member in own.values())
+        devices = len(self._known[MemberKind.DEVICE])
+        states = Counter(device.state for _, device in self.devices())
+        for gateway in self._known[MemberKind.GATEWAY].values():
+            below = gateway.device_count
+            if below is None:
+                continue
+            devices += below.devices
+            if gateway.state in INVITED:
+                states[MemberState.READY] += below.ready
+                states[MemberState.SLEEPING] += below.sleeping
+                states[MemberState.RESTING] += below.resting
+                states[MemberState.NOT_READY] += below.not_ready
+                states[MemberState.LOST] += below.lost
+            else:
+                states[MemberState.LOST] += below.devices
+            if round and below.round == round:
+                answered += below.answered
+                expected += below.expected
 
         return DeviceCount(
             site=site,
             level=self.level,
-            devices=_bounded(len(own), (device_count.devices for device_count in below)),
-            ready=_bounded(states(MemberState.READY), (device_count.ready for device_count in ready)),
-            sleeping=_bounded(states(MemberState.SLEEPING), (device_count.sleeping for device_count in ready)),
-            resting=_bounded(states(MemberState.RESTING), (device_count.resting for device_count in ready)),
-            not_ready=_bounded(states(MemberState.NOT_READY), (device_count.not_ready for device_count in ready)),
-            lost=_bounded(
-                states(MemberState.LOST),
-                (*(device_count.lost for device_count in ready), *(device_count.devices for device_count in away)),
-            ),
+            devices=_bounded(devices),
+            ready=_bounded(states[MemberState.READY]),
+            sleeping=_bounded(states[MemberState.SLEEPING]),
+            resting=_bounded(states[MemberState.RESTING]),
+            not_ready=_bounded(states[MemberState.NOT_READY]),
+            lost=_bounded(states[MemberState.LOST]),
             model_version=model_version,
             round=round,
-            answered=_bounded(
-                answered, (device_count.answered for device_count in below if round and device_count.round == round)
-            ),
-            expected=_bounded(
-                expected, (device_count.expected for device_count in below if round and device_count.round == round)
-            ),
+            answered=_bounded(answered),
+            expected=_bounded(expected),
             missing=self._missing(site, awaited, until, round=round),
         )
 
@@ -346,6 +349,6 @@ class Members:
         return missing_below(own, below, round=round)
 
 
-def _bounded(own: int, below: Iterable[int]) -> int:
-    """Return the sum, limited to what its field can hold, since gateways below may report anything."""
-    return min(own + sum(below), limits.MAX_TALLY)
+def _bounded(count: int) -> int:
+    """Limit a count to what its field can hold, since gateways below may report anything."""
+    return min(count, limits.MAX_TALLY)

@@ -1,4 +1,4 @@
-"""Decide when a site closes a round. Pure."""
+"""Decide whom an open round waits for, and until when. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, Plan
 
+AT_ONCE: Final = 0
+"""A time in unix milliseconds that has always passed."""
 EMPTY_SITE_WAIT: Final = 2_000
 """Milliseconds for which a round stays open at a site without members, so that they can still connect."""
 READING_WAIT: Final = 120_000
@@ -16,77 +19,115 @@ READING_WAIT: Final = 120_000
 
 @dataclass(slots=True, kw_only=True)
 class SiteProgress:
-    """The state of an open round at one site. Times are in unix milliseconds, and counts are of invited devices.
+    """The state of an open round at one site. Times are in unix milliseconds.
 
     Attributes:
+        devices: the records of the invited devices, counted.
+        updates: how many of the devices' answers are updates. The others are declines.
+        shortfall: further updates that a masked sum needs for its minimum cohort.
+        awaited_gateways: gateways below whose proposals are awaited.
         opened: when the round opened here.
-        latest: when it closes in any case (`close_time`).
-        earliest: until when presence may be incomplete.
-        started: when the last device became ready, or can have reconnected after an outage.
+        deadline: when it closes in any case (`site_deadline`).
+        settled: until when presence may be incomplete after the gateway's start.
+        last_start: when the last device became ready, or can have reconnected after an outage.
         last_answer: when the last device answered.
-        over: whether the sum is full, or the tier above has closed the round.
-        gateways: gateways below whose proposals are awaited.
-        updates, declines: devices that have answered.
-        shortfall: further updates that a masked sum needs.
-        awaited: devices that were ready or asleep in this round, and have not answered.
-        delayed: those of them that are asleep or in a long transfer.
-        reading: those of them whose training started late because they had to read their examples.
-        away: devices that are lost or resting, and may return.
-        occasional: those of them that returned from their last long absence within one deadline.
-        absent: devices that are not awaited because they missed the last rounds.
+        opened_empty: whether no member was ready or asleep when the round opened.
+        must_close: whether the sum is full, or the tier above has closed the round.
     """
 
-    opened: int
-    latest: int
-    earliest: int = 0
-    started: int = 0
-    last_answer: int = 0
-    over: bool = False
-    gateways: int = 0
+    devices: Tally
     updates: int = 0
-    declines: int = 0
     shortfall: int = 0
-    awaited: int = 0
-    delayed: int = 0
-    reading: int = 0
-    away: int = 0
-    occasional: int = 0
-    absent: int = 0
+    awaited_gateways: int = 0
+    opened: int
+    deadline: int
+    settled: int = 0
+    last_start: int = 0
+    last_answer: int = 0
+    opened_empty: bool = False
+    must_close: bool = False
+
+    @property
+    def started(self) -> int:
+        """The time from which the stragglers' training time counts."""
+        return max(self.opened, self.last_start)
 
 
-def close_time(plan: Plan, level: int) -> int:
-    """Return the latest time at which a gateway of ``level`` closes: ``deadline`` at level 0, later above."""
+def site_deadline(plan: Plan, level: int) -> int:
+    """Return the latest time at which a gateway of ``level`` closes: ``plan.deadline`` at level 0, later above."""
     step = (plan.expires - plan.deadline) / (plan.tiers + 1)
     return min(plan.expires, plan.deadline + round(level * step))
 
 
-def answer_time(plan: Plan) -> int:
-    """Return the milliseconds in which a ready device trains and sends its update; 0 if the plan sets no limit."""
-    return round(1000 * TRAINING_MARGIN * plan.seconds)
+def waits_for(member: Participant, *, shortfall: int = 0) -> bool:
+    """Return whether operators see a member as one that the round waits for."""
+    if member.counts_as_away:
+        return member.is_occasional or shortfall > 0
+    return member.state is ParticipantState.AWAITED
 
 
 def closes_at(plan: Plan, site: SiteProgress) -> int:
     """Return when the site closes if nothing more happens. The first rule that applies decides."""
-    if site.over:
-        return 0
-    quorum, allowed, started = plan.quorum, answer_time(plan), max(site.opened, site.started)
-    started += READING_WAIT if site.reading else 0
-    answered, coming = site.updates + site.declines, site.awaited + site.away
-    expected = answered + site.awaited + site.occasional
-    below_share = _part(quorum.share, answered + coming) - site.updates
-    if site.gateways or 0 < site.shortfall <= coming + site.absent or 0 < below_share <= coming:
-        # Closing now would void updates that can still count.
-        return site.latest
-    if answered == expected:
-        due = 0
-    elif answered >= max(1, _part(quorum.fraction, expected)):
-        # Stragglers get their training time. If there is none, they get twice as long as the others took.
-        due = started + (allowed or 2 * (site.last_answer - site.opened)) if site.awaited else 0
-    elif allowed and answered >= quorum.overdue * expected and not site.delayed and not site.occasional:
-        due = started + 2 * allowed
-    else:
-        due = site.latest
-    return min(site.latest, max(site.earliest, due))
+    if site.must_close:
+        return AT_ONCE
+    if site.awaited_gateways or _needs_missing_devices(plan, site):
+        return site.deadline
+
+    due = max(_stragglers_due(plan, site), site.settled)
+    if site.opened_empty and not site.devices.present and not site.devices.answered:
+        due = max(due, site.opened + EMPTY_SITE_WAIT)
+    return min(due, site.deadline)
+
+
+def stragglers_had_time(plan: Plan, site: SiteProgress, now: int) -> bool:
+    """Return whether members that are still awaited have had their training time, or the whole round."""
+    allowed = _answer_time(plan)
+    if allowed and now >= site.started + allowed:
+        return True
+    return now >= site.deadline
+
+
+def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
+    """Return whether the site has too few updates for them to count, and the missing devices could change that."""
+    devices = site.devices
+    coming = devices.awaited + devices.away
+    if 0 < site.shortfall <= coming + devices.absent:
+        return True
+    # The fleet needs a minimum of updates too, and each site supplies its share.
+    below_share = _part(plan.quorum.share, devices.answered + coming) - site.updates
+    return 0 < below_share <= coming
+
+
+def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
+    """Return until when the round waits for devices that it can do without."""
+    devices, allowed = site.devices, _answer_time(plan)
+    counted_on = devices.expected + devices.occasional
+    if devices.answered == counted_on:
+        return AT_ONCE
+
+    started = site.started
+    if devices.reading:
+        started += READING_WAIT
+
+    has_quorum = devices.answered >= max(1, _part(plan.quorum.fraction, counted_on))
+    if has_quorum:
+        if not devices.awaited:
+            return AT_ONCE
+        if allowed:
+            return started + allowed
+        # Without a training time, stragglers get twice as long as the others took.
+        return started + 2 * (site.last_answer - site.opened)
+
+    # Below the quorum, the round gives up early only if no missing device has a known reason to be late.
+    has_excuse = devices.delayed or devices.occasional
+    if allowed and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
+        return started + 2 * allowed
+    return site.deadline
+
+
+def _answer_time(plan: Plan) -> int:
+    """Return the milliseconds in which a ready device trains and sends its update; 0 if the plan sets no limit."""
+    return round(1000 * TRAINING_MARGIN * plan.seconds)
 
 
 def _part(fraction: float, devices: int) -> int:

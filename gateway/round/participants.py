@@ -1,76 +1,120 @@
-"""Track which members a round waits for, and which have answered. No I/O."""
+"""Keep one record for each member that a round invites. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Callable, ItemsView, Iterable, Mapping, Set
+from dataclasses import replace
+from typing import Final
 
+from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
 from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.wire.messages import MemberState
+
+_UNKNOWN: Final = Participant()
 
 
 class Participants:
-    """Members of one kind (devices, or gateways below) in one round.
+    """The records of one kind of member (devices, or gateways below) in one round.
 
     Args:
-        invited: connected members that the plan selects, as the round opens.
-        answered: members that have answered already, according to the journal.
         attendance: which members missed the last rounds.
+        present: members that are ready or asleep as the round opens.
+        answered: members that have answered already, according to the journal.
+        delayed: present members that are asleep or in a long transfer.
+        away: members that are not ready but may return, and whether each is occasional. Sleeping ones are present too.
+        is_invited: whether the plan invites a member. The presence of other members is ignored.
 
     Attributes:
-        expected: members that have answered, or that the round waits for.
-        awaited: members that the round waits for.
-        absent: members that are invited, and that the round does not wait for.
+        tally: the counts of the records. Every message needs them, so they are updated instead of recounted.
         last_answer: when the last answer came, in unix milliseconds; 0 for none.
+        last_start: when the last awaited member became ready during the round, in unix milliseconds; 0 for none.
     """
 
-    def __init__(self, invited: Iterable[str], answered: Iterable[str], attendance: Attendance) -> None:
-        self._answered = set(answered)
+    def __init__(
+        self,
+        attendance: Attendance,
+        *,
+        present: Set[str],
+        answered: Iterable[str] = (),
+        delayed: Set[str] = frozenset(),
+        away: Mapping[str, bool] | None = None,
+        is_invited: Callable[[str], bool] = lambda _: True,
+    ) -> None:
         self._attendance = attendance
-        self._invited = set(invited)
-        self._left: set[str] = set()
+        self._is_invited = is_invited
+        self._records: dict[str, Participant] = {}
+        self.tally = Tally()
         self.last_answer = 0
-        self.expected = {member for member in self._invited if attendance.awaits(member)} | self._answered
-        self.awaited = self.expected - self._answered
-        self.absent = self._invited - self.expected
+        self.last_start = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._invited or self.expected)
+        away = away or {}
+        for name in filter(is_invited, sorted({*present, *away})):
+            if name in present and attendance.awaits(name):
+                member = Participant(state=ParticipantState.AWAITED, is_delayed=name in delayed)
+            elif name in away:
+                member = Participant(state=ParticipantState.AWAY, is_occasional=away[name])
+            else:
+                member = Participant(state=ParticipantState.ABSENT)
+            self._put(name, replace(member, was_present=name in present, is_ready=name not in away))
+        for name in answered:
+            self._put(name, self.get(name).after_answer())
 
-    def record_answer(self, member: str, now: int) -> None:
+    def get(self, name: str) -> Participant:
+        """Return a member's record. An unknown member counts as gone."""
+        return self._records.get(name, _UNKNOWN)
+
+    def items(self) -> ItemsView[str, Participant]:
+        """Return each member's name and record."""
+        return self._records.items()
+
+    def expected(self) -> set[str]:
+        """Return the members that are awaited or have answered."""
+        return {name for name, member in self.items() if member.is_expected}
+
+    def record_answer(self, name: str, now: int) -> None:
         """Record an accepted answer."""
-        self.expected.add(member)
-        self._answered.add(member)
-        self.awaited.discard(member)
-        self.absent.discard(member)
+        self._put(name, self.get(name).after_answer())
         self.last_answer = now
 
-    def join(self, member: str) -> None:
-        """Add a selected member that became ready during the round."""
-        self._invited.add(member)
-        if member in self.expected:
+    def record_presence(self, name: str, presence: MemberState | None, transfer: str, now: int) -> None:
+        """Record a new presence. `Participant.after_presence` describes the arguments."""
+        if not self._is_invited(name):
             return
-        if self._attendance.awaits(member):
-            self.expected.add(member)
-            self.awaited.add(member)
-            self.absent.discard(member)
-        else:
-            self.absent.add(member)
+        old = self.get(name)
+        new = old.after_presence(presence, transfer, attends=self._attendance.awaits(name), now=now)
+        # Only the first start counts, so that a device that keeps restarting cannot hold up the round.
+        is_first_start = old.ready_at is None and new.ready_at is not None
+        if is_first_start and new.state is ParticipantState.AWAITED:
+            self.last_start = now
+        if new != old:
+            self._put(name, new)
 
-    def leave(self, member: str) -> None:
-        """Stop waiting for a member that disconnected or was revoked."""
-        self.absent.discard(member)
-        if member in self.awaited:
-            self.awaited.discard(member)
-            self.expected.discard(member)
-            self._left.add(member)
+    def record_rejection(self, name: str, reason: str) -> None:
+        """Record why an expected member's message was rejected, or its update withdrawn."""
+        member = self.get(name)
+        if member.is_expected:
+            self._put(name, replace(member, rejection=str(reason)))
 
-    def round_over(self, *, in_vain: bool, unhelpful: Set[str] = frozenset()) -> None:
-        """Record in the attendance which members missed the round.
+    def update_attendance(self, *, had_time: bool, unhelpful: Set[str] = frozenset()) -> None:
+        """Record which members missed the round. Call this once, as the round closes.
 
         Args:
-            in_vain: whether the round waited until its deadline. If a quorum closed it earlier, the missing members may
-                have been about to answer. Members that left while they were awaited have missed it in any case.
+            had_time: whether the awaited members had their full time. Otherwise they may have been about to answer.
             unhelpful: members whose declines made the training of others useless. They have missed the round too.
         """
-        answered = self._answered - unhelpful
-        missed = (self._left | self.awaited if in_vain else self._left).union(unhelpful) - answered
-        self._attendance.record_round(answered=answered, silent=self._invited - answered, missed=missed)
+        answered, silent, missed = set(), set(), set()
+        for name, member in self.items():
+            if member.state is ParticipantState.ANSWERED and name not in unhelpful:
+                answered.add(name)
+                continue
+            if member.was_present:
+                silent.add(name)
+            is_overdue = had_time and member.state is ParticipantState.AWAITED
+            if is_overdue or member.has_left or name in unhelpful:
+                missed.add(name)
+        self._attendance.record_round(answered=answered, silent=silent, missed=missed)
+
+    def _put(self, name: str, member: Participant) -> None:
+        self.tally.add(self.get(name), times=-1)
+        self.tally.add(member)
+        self._records[name] = member

@@ -12,6 +12,7 @@ from fleetfed.gateway.events import UpdateLength
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.selection import is_invited
 
 _LABELS: Final = 64
 """Most reasons that a proposal counts."""
@@ -92,6 +93,10 @@ class SavedRound:
     reveal: SentMessage | None = None
     aborted: str = ""
     answered: bool = False
+
+    def invites(self, device: str) -> bool:
+        """Return whether the plan selects a device, and has not quarantined it."""
+        return is_invited(self.hash, device, self.plan.eligibility, self.quarantined)
 
     def tallies(self, rejected: Counter[str]) -> tuple[dict[str, int], dict[str, int]]:
         """Count declines and rejections of the whole subtree by reason; ``rejected`` has those of this gateway."""

@@ -29,12 +29,11 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.round_state import (
     KEPT,
     NEVER,
-    RETRY,
-    RETRY_CAP,
     GatewayContext,
     RoundMachine,
 )
-from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, close_time
+from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, site_deadline
+from fleetfed.gateway.round.retry import RETRY, RETRY_CAP
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
@@ -287,9 +286,9 @@ def test_round_closes_at_the_deadline_despite_missing_answers(make: Make) -> Non
 
 
 def test_higher_gateway_tiers_close_the_round_later() -> None:
-    times = [close_time(PLAN, level) for level in range(PLAN.tiers)]
+    times = [site_deadline(PLAN, level) for level in range(PLAN.tiers)]
     assert times == [T0 + 60_000, T0 + 80_000]
-    assert close_time(PLAN, 7) == PLAN.expires
+    assert site_deadline(PLAN, 7) == PLAN.expires
 
 
 def test_round_at_an_empty_site_closes_after_a_short_wait(make: Make) -> None:
@@ -330,6 +329,28 @@ def test_updates_of_devices_revoked_meanwhile_are_not_proposed(make: Make) -> No
     assert instructions[1] == ev.DropUpdates(message_ids=(name_of("a/0"),), reason="revoked")
     assert only(ev.MakeProposal, instructions).rejected == {"revoked": 1}
     assert list(machine.record.own_part()) == sorted([name_of("b/0"), name_of("c/0")])
+
+
+@pytest.mark.parametrize("before_revocation", ["a", "abcd"])
+def test_revoked_update_does_not_count_toward_the_cohort(make: Make, before_revocation: str) -> None:
+    plan = masked_plan(2.0, minimum_cohort=4)
+    machine = make(*"abcde", plan=plan)
+    for name in before_revocation:
+        machine.handle(update(name), T0)
+    machine.handle(ev.RevocationsChanged(serials=frozenset({update("a").serial})), T0)
+    for name in "bcd":
+        machine.handle(update(name), T0)
+    assert machine.next_deadline() == plan.deadline
+
+
+def test_device_that_keeps_restarting_extends_the_round_only_once(make: Make) -> None:
+    plan = changed_plan(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=2.0))
+    machine = make("a", "b", plan=plan)
+    machine.handle(update("a"), T0)
+    for now in (T0 + 1_000, T0 + 2_000, T0 + 3_000):
+        for state in (MemberState.LOST, MemberState.READY):
+            machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=state), now)
+        assert machine.next_deadline() == T0 + 1_000 + 2_400
 
 
 # --- Repetitions -----------------------------------------------------------------------------------------------------
@@ -497,8 +518,8 @@ def test_the_outcome_of_every_invited_device_is_known(make: Make) -> None:
     machine = make("a", "b", "c", "d")
     machine.handle(update("a"), T0)
     machine.handle(declined("b", "busy"), T0)
-    machine.note_rejection("c", RejectReason.BAD_SIGNATURE)
-    machine.note_rejection("stranger", RejectReason.BAD_SIGNATURE)
+    machine.devices.record_rejection("c", RejectReason.BAD_SIGNATURE)
+    machine.devices.record_rejection("stranger", RejectReason.BAD_SIGNATURE)
     assert machine.outcomes() == {
         "a": (DeviceOutcome.ACCEPTED, ""),
         "b": (DeviceOutcome.DECLINED, "busy"),

@@ -216,10 +216,10 @@ def test_round_closes_when_all_awaited_members_are_revoked() -> None:
     machine, rnd, plan = with_round("a", "b", "c", gateways=("g-1",))
     machine.handle(update("a", plan=plan), T0)
     assert kinds(machine.handle(revoke("b"), T0)) == ["TellRevoked"]
-    assert rnd.expected == {"a", "c"}
+    assert rnd.devices.expected() == {"a", "c"}
     instructions = machine.handle(revoke("b", "c", "g-1"), T0)
     assert kinds(instructions) == ["TellRevoked", "MakeProposal"]
-    assert (rnd.expected, rnd.expected_gateways) == ({"a"}, set())
+    assert (rnd.devices.expected(), rnd.gateways.expected()) == ({"a"}, set())
     machine.validate()
     sent = only(ev.PublishDeviceCount, machine.handle(TimerFired(), T0 + DEVICE_COUNT_SOON))
     assert (
@@ -234,7 +234,7 @@ def test_a_revoked_device_that_has_answered_stays_expected_and_its_update_is_not
     machine, rnd, plan = with_round("a", "b")
     machine.handle(update("a", plan=plan), T0)
     assert kinds(machine.handle(revoke("a"), T0)) == ["TellRevoked"], "the other is still awaited"
-    assert rnd.expected == {"a", "b"}
+    assert rnd.devices.expected() == {"a", "b"}
     assert kinds(machine.handle(update("b", plan=plan), T0))[-2:] == ["DropUpdates", "MakeProposal"]
     assert list(rnd.record.own_part()) == [name_of("b/0")]
     machine.validate()
@@ -245,20 +245,20 @@ def test_member_announcing_an_already_revoked_certificate_is_not_awaited() -> No
     machine.handle(revoke("b", "c"), T0)
     machine.handle(there("b"), T0)
     machine.handle(there("c", kind=MemberKind.GATEWAY), T0)
-    assert (rnd.expected, rnd.expected_gateways) == ({"a"}, set())
+    assert (rnd.devices.expected(), rnd.gateways.expected()) == ({"a"}, set())
     assert kinds(machine.handle(update("a", plan=plan), T0))[-1] == "MakeProposal"
     # Nor in the next round.
     machine.handle(there("b"), T0)
     machine.handle(plan_event(2), T0)
     assert machine.round is not None
-    assert (machine.round.expected, machine.round.expected_gateways) == ({"a"}, set())
+    assert (machine.round.devices.expected(), machine.round.gateways.expected()) == ({"a"}, set())
     machine.validate()
 
 
 def test_site_with_only_revoked_devices_sends_an_empty_proposal_immediately() -> None:
     machine, rnd, _ = with_round("a", "b")
     assert kinds(machine.handle(revoke("a", "b"), T0)) == ["TellRevoked", "TellRevoked", "MakeProposal"]
-    assert (rnd.contributors, rnd.expected) == (0, set())
+    assert (rnd.contributors, rnd.devices.expected()) == (0, set())
 
 
 def closed_above(plan: ev.UpstreamPlanArrived) -> ev.UpstreamResultsArrived:
@@ -464,7 +464,7 @@ def test_straggler_cut_off_by_the_quorum_is_not_marked_absent() -> None:
     for _ in range(9):
         site.round(*TEN[:8])
     assert site.machine.round is not None
-    assert len(site.machine.round.expected) == 10, "else the quorum would shrink with every round"
+    assert len(site.machine.round.devices.expected()) == 10, "else the quorum would shrink with every round"
 
 
 def test_absent_devices_may_complete_a_masked_sum_that_has_too_few_members() -> None:
@@ -480,8 +480,8 @@ def test_site_larger_than_the_cohort_gets_a_persisted_selection_fraction(tmp_pat
     signed, fraction, _ = split_fraction(next(each.raw for each in out if isinstance(each, ev.RelayPlan)))
     assert signed == event.raw
     assert site.machine.round is not None
-    assert site.machine.round.expected == {name for name in TEN if is_selected(event.hash, name, fraction)}
-    assert len(site.machine.round.expected) == 4
+    assert site.machine.round.devices.expected() == {name for name in TEN if is_selected(event.hash, name, fraction)}
+    assert len(site.machine.round.devices.expected()) == 4
     journal = Journal(tmp_path / "journal.db")
     journal.write(round_rows(next(each for each in out if isinstance(each, ev.StoreRound))))
     record = journal.load().record
@@ -521,7 +521,7 @@ def test_after_a_power_cut_the_round_waits_for_devices_that_start_more_slowly(tm
     assert before.round is not None
     after = gateway()
     restored = after.restore(record, before.round.ring, T0 + 1_000)
-    assert restored.expected == {"d-1", "d-2"}
+    assert restored.devices.expected() == {"d-1", "d-2"}
     assert restored.next_deadline() == record.plan.deadline
 
 
@@ -569,7 +569,7 @@ def test_site_whose_sums_keep_falling_short_stops_inviting_its_devices(fifth: st
     def answer() -> None:
         rnd = site.machine.round
         assert rnd is not None
-        if rnd.expected:
+        if rnd.devices.expected():
             invited.append(site.number)
         if fifth == "declines":
             site.machine.handle(replace(declined(TEN[4]), plan=rnd.record.hash), site.now)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from fleetfed.gateway.round.participant import Tally
 from fleetfed.gateway.round.participants import Participants
 from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.wire.messages import MemberState
 
 
 def attendance_without(member: str) -> Attendance:
@@ -15,41 +17,53 @@ def attendance_without(member: str) -> Attendance:
 
 
 def test_a_round_waits_for_invited_members_until_they_answer() -> None:
-    participants = Participants({"d-1", "d-2"}, (), Attendance())
+    participants = Participants(Attendance(), present={"d-1", "d-2"}, delayed={"d-1"})
+    assert participants.tally == Tally(awaited=2, delayed=1, present=2)
     participants.record_answer("d-1", 7)
-    assert (participants.awaited, participants.last_answer) == ({"d-2"}, 7)
-    participants.record_answer("d-2", 8)
-    assert not participants.awaited
+    assert (participants.tally, participants.last_answer) == (Tally(answered=1, awaited=1, present=2), 7)
 
 
 def test_an_absent_member_is_invited_but_not_awaited_and_its_answer_counts() -> None:
-    participants = Participants({"d-1", "d-3"}, (), attendance_without("d-3"))
-    assert (participants.awaited, participants.absent) == ({"d-1"}, {"d-3"})
+    participants = Participants(attendance_without("d-3"), present={"d-1", "d-3"})
+    assert (participants.expected(), participants.tally.absent) == ({"d-1"}, 1)
     participants.record_answer("d-3", 7)
-    assert participants.expected == {"d-1", "d-3"}
-    assert not participants.absent
+    assert (participants.expected(), participants.tally.absent) == ({"d-1", "d-3"}, 0)
+
+
+def test_absent_member_that_returns_is_counted_once_and_restarts_no_training_time() -> None:
+    participants = Participants(attendance_without("d-3"), present=set(), away={"d-3": True})
+    participants.record_presence("d-3", MemberState.READY, "", 7)
+    assert (participants.tally, participants.last_start) == (Tally(away=1, occasional=1, present=1), 0)
+
+
+def test_members_that_are_not_invited_or_never_appear_get_no_record() -> None:
+    participants = Participants(Attendance(), present={"a"}, away={"b": True}, is_invited=lambda name: name == "d")
+    participants.record_presence("c", MemberState.READY, "", 7)
+    participants.record_presence("d", MemberState.LOST, "", 7)
+    participants.record_rejection("e", "late")
+    assert not participants.items()
 
 
 def test_departed_member_is_not_awaited_and_stays_expected_only_if_it_answered() -> None:
-    participants = Participants({"d-1", "d-2"}, {"d-1"}, Attendance())
-    participants.leave("d-1")
-    participants.leave("d-2")
-    assert (participants.expected, participants.awaited) == ({"d-1"}, set())
+    participants = Participants(Attendance(), present={"d-1", "d-2"}, answered={"d-1"})
+    for name in ("d-1", "d-2"):
+        participants.record_presence(name, MemberState.DISCONNECTED, "", 7)
+    assert (participants.expected(), participants.tally.awaited) == ({"d-1"}, 0)
 
 
-def test_only_a_round_that_waited_until_its_deadline_marks_silent_members() -> None:
-    for in_vain in (False, True):
+def test_silent_member_misses_a_round_only_if_it_had_its_time() -> None:
+    for had_time in (False, True):
         attendance = Attendance()
         for _ in range(2):
-            participants = Participants({"d-1", "d-2", "d-3"}, {"d-1", "d-2"}, attendance)
-            participants.round_over(in_vain=in_vain)
-        assert attendance.awaits("d-3") is not in_vain
+            participants = Participants(attendance, present={"d-1", "d-2", "d-3"}, answered={"d-1", "d-2"})
+            participants.update_attendance(had_time=had_time)
+        assert attendance.awaits("d-3") is not had_time
 
 
 def test_leaving_while_awaited_is_a_miss_however_the_round_ends() -> None:
     attendance = Attendance()
     for _ in range(2):
-        participants = Participants({"d-1", "d-2", "d-3"}, {"d-1", "d-2"}, attendance)
-        participants.leave("d-3")
-        participants.round_over(in_vain=False)
+        participants = Participants(attendance, present={"d-1", "d-2", "d-3"}, answered={"d-1", "d-2"})
+        participants.record_presence("d-3", MemberState.DISCONNECTED, "", 7)
+        participants.update_attendance(had_time=False)
     assert not attendance.awaits("d-3")

@@ -1,0 +1,160 @@
+"""The record of one invited member in one round, and how presence and answers change it. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import assert_never
+
+from fleetfed.shared.wire.messages import READING_DATA, MemberState
+
+
+class ParticipantState(StrEnum):
+    """What a round expects from a member. The round accepts its answer in every state."""
+
+    AWAITED = "awaited"
+    """It has been ready or asleep in this round. It stays awaited if its connection breaks."""
+    ABSENT = "absent"
+    """It would be awaited, but it missed the last rounds (`Attendance`)."""
+    AWAY = "away"
+    """It is resting, or was not ready when the round opened. It may return in time."""
+    RETURNED = "returned"
+    """It was away and is back, but it missed the last rounds. So the round waits no longer for it than before."""
+    GONE = "gone"
+    """It has disconnected on purpose, cannot train, or is revoked."""
+    ANSWERED = "answered"
+    """It has sent an update, a decline or a proposal. This state is final."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Participant:
+    """One invited member: a device, or a gateway below. The defaults describe one that the round has not heard of.
+
+    Attributes:
+        state: what the round expects from it.
+        is_delayed: while awaited, whether it has been asleep or in a long transfer.
+        is_reading: while awaited, whether its training started late because it had to read its examples.
+        is_occasional: while away or returned, whether its last long absence was shorter than the round's deadline.
+        is_ready: whether it can train now.
+        ready_at: when it last became ready, in unix milliseconds; None if that has not happened during the round.
+        was_present: whether it has been ready or asleep in this round.
+        has_left: whether it has left while it was awaited. Without an answer, that counts as a missed round.
+        rejection: why its last message was rejected, or its update withdrawn; empty otherwise.
+    """
+
+    state: ParticipantState = ParticipantState.GONE
+    is_delayed: bool = False
+    is_reading: bool = False
+    is_occasional: bool = False
+    is_ready: bool = False
+    ready_at: int | None = None
+    was_present: bool = False
+    has_left: bool = False
+    rejection: str = ""
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether it is awaited or has answered."""
+        return self.state in (ParticipantState.AWAITED, ParticipantState.ANSWERED)
+
+    @property
+    def counts_as_away(self) -> bool:
+        """Whether it is away or returned."""
+        return self.state in (ParticipantState.AWAY, ParticipantState.RETURNED)
+
+    def after_answer(self) -> Participant:
+        """Return the record after an accepted answer."""
+        return self._moved_to(ParticipantState.ANSWERED)
+
+    def after_presence(self, presence: MemberState | None, transfer: str, *, attends: bool, now: int) -> Participant:
+        """Return the record after a new presence.
+
+        Args:
+            presence: the state that the member reports; None if it was removed or revoked.
+            transfer: its `Presence.transfer`.
+            attends: whether its attendance in the last rounds lets this round wait for it.
+            now: unix milliseconds.
+        """
+        is_present = presence in (MemberState.READY, MemberState.SLEEPING)
+        new = replace(self, was_present=self.was_present or is_present)
+        if self.state is ParticipantState.ANSWERED:
+            return new
+
+        new = new._moved_to(self._next_state(presence, attends=attends))
+        if self.state is ParticipantState.AWAITED and new.state is not ParticipantState.AWAITED:
+            new = replace(new, has_left=True)
+
+        if presence is not MemberState.READY:
+            new = replace(new, is_ready=False)
+        elif not self.is_ready:
+            new = replace(new, is_ready=True, ready_at=now)
+
+        if new.state is not ParticipantState.AWAITED:
+            return new
+        # A delay outlasts its cause, because the training starts late. Only a broken connection ends it.
+        if presence is MemberState.LOST:
+            return replace(new, is_delayed=False, is_reading=False)
+        if transfer == READING_DATA:
+            return replace(new, is_reading=True)
+        if presence is MemberState.SLEEPING or transfer:
+            return replace(new, is_delayed=True)
+        return new
+
+    def _next_state(self, presence: MemberState | None, *, attends: bool) -> ParticipantState:
+        match presence:
+            # Sleeping members join too: after a start, the queued plan arrives before their retained presence.
+            case MemberState.READY | MemberState.SLEEPING:
+                if attends or self.state is ParticipantState.AWAITED:
+                    return ParticipantState.AWAITED
+                if self.counts_as_away:
+                    return ParticipantState.RETURNED
+                return ParticipantState.ABSENT
+            case MemberState.LOST:
+                return self.state
+            case MemberState.RESTING:
+                if self.is_ready or self.counts_as_away:
+                    return ParticipantState.AWAY
+                return ParticipantState.GONE
+            case MemberState.DISCONNECTED | MemberState.NOT_READY | None:
+                return ParticipantState.GONE
+            case _:
+                assert_never(presence)
+
+    def _moved_to(self, state: ParticipantState) -> Participant:
+        """Return the record in another state, without the details that do not apply there."""
+        new = replace(self, state=state)
+        if state is not ParticipantState.AWAITED:
+            new = replace(new, is_delayed=False, is_reading=False)
+        if not new.counts_as_away:
+            new = replace(new, is_occasional=False)
+        return new
+
+
+@dataclass(slots=True, kw_only=True)
+class Tally:
+    """The number of records in each state, and with each detail. ``away`` includes the returned members."""
+
+    answered: int = 0
+    awaited: int = 0
+    absent: int = 0
+    away: int = 0
+    delayed: int = 0
+    reading: int = 0
+    occasional: int = 0
+    present: int = 0
+
+    @property
+    def expected(self) -> int:
+        """The number of members that are awaited or have answered."""
+        return self.answered + self.awaited
+
+    def add(self, member: Participant, times: int = 1) -> None:
+        """Count a record; ``times=-1`` removes it again."""
+        self.answered += times * (member.state is ParticipantState.ANSWERED)
+        self.awaited += times * (member.state is ParticipantState.AWAITED)
+        self.absent += times * (member.state is ParticipantState.ABSENT)
+        self.away += times * member.counts_as_away
+        self.delayed += times * member.is_delayed
+        self.reading += times * member.is_reading
+        self.occasional += times * member.is_occasional
+        self.present += times * member.was_present

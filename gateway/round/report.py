@@ -1,0 +1,68 @@
+"""Derive what a round reports about its devices, to operators and to later rounds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from fleetfed.gateway.round.participant import ParticipantState
+from fleetfed.gateway.round.participants import Participants
+from fleetfed.gateway.round.saved_round import AcceptedUpdate, SavedRound
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.wire.devices import DeviceOutcome
+
+_LATE_START: Final = 5_000
+"""Milliseconds from which a proposal reports that a device became ready after the round had opened."""
+
+
+def outcomes(
+    record: SavedRound, devices: Participants, disclosed: Callable[[str], str]
+) -> dict[str, tuple[DeviceOutcome, str]]:
+    """Return how the round ended for each expected or rejected device, and why.
+
+    ``disclosed`` filters the reason of a decline. A DP round hides those that reveal something about a device's data.
+    """
+    found = {}
+    for name, device in devices.items():
+        if name in record.accepted:
+            found[name] = _outcome_of_update(record, record.accepted[name])
+        elif name in record.declined:
+            found[name] = DeviceOutcome.DECLINED, disclosed(record.declined[name])
+        elif device.rejection:
+            found[name] = DeviceOutcome.REJECTED, device.rejection
+        elif device.is_expected:
+            found[name] = DeviceOutcome.SILENT, ""
+    return found
+
+
+def _outcome_of_update(record: SavedRound, update: AcceptedUpdate) -> tuple[DeviceOutcome, str]:
+    commit = record.commit
+    if commit is None or update.message_id in commit.members:
+        return DeviceOutcome.ACCEPTED, ""
+    return DeviceOutcome.LEFT_OUT, commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
+
+
+def late_starts(record: SavedRound, devices: Participants, *, opened: int) -> dict[str, int]:
+    """Return the seconds from the plan's opening until each late contributor could start to train.
+
+    ``opened`` is when the round opened at this site, in unix milliseconds.
+    """
+    seconds = {}
+    for name in record.accepted:
+        ready_at = devices.get(name).ready_at
+        if ready_at is None:
+            ready_at = opened
+        wait = ready_at - record.plan.opened
+        if wait >= _LATE_START:
+            seconds[name] = wait // 1000
+    return seconds
+
+
+def without_update(record: SavedRound, devices: Participants) -> set[str]:
+    """Return the devices that were there and contributed no update. A decline counts only if others trained."""
+    excused = record.accepted if record.accepted else record.declined
+    found = set()
+    for name, device in devices.items():
+        if device.state not in (ParticipantState.AWAY, ParticipantState.GONE) and name not in excused:
+            found.add(name)
+    return found
