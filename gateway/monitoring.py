@@ -13,7 +13,7 @@ from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.monitoring.failures import OUTCOMES, Failure
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.telemetry import MAX_TELEMETRY, Telemetry

@@ -44,7 +44,7 @@ from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.service import Service, run_program

@@ -11,7 +11,7 @@ from pathlib import Path
 from fleetfed.shared.monitoring.failures import MODES, REJECTED, Failure, of_rejection
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.identity import TLS_DIRECTORY

@@ -22,7 +22,7 @@ from fleetfed.shared.monitoring.catalog import of_role
 from fleetfed.shared.monitoring.failures import MODES
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.wire.messages import MemberState, Mode
 from fleetfed.shared.wire.topics import Verb
 

@@ -1,0 +1,117 @@
+"""Queue a session's received messages, and stop reading while too many are waiting. `session` states the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from fleetfed.shared.mqtt.config import ConnectionConfig
+from fleetfed.shared.mqtt.connection import BrokerConnection
+from fleetfed.shared.mqtt.message import Message
+from fleetfed.shared.mqtt.statistics import SessionStatistics
+
+_STUCK: Final = 0.5
+"""Seconds without a handled message, after which the handler may be waiting for a confirmation that is not read."""
+
+
+class Inbox:
+    """The messages of the current connection that are not handled yet.
+
+    Args:
+        config: has the limits of the queue.
+        counts: the session's counters. The inbox updates those of received messages and of the queue.
+    """
+
+    def __init__(self, config: ConnectionConfig, counts: SessionStatistics) -> None:
+        self._config = config
+        self._counts = counts
+        self._queue: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._connection: BrokerConnection | None = None
+        self._paused = False
+        self._calls = 0
+        self._stuck = False
+        self._stuck_timer: asyncio.TimerHandle | None = None
+
+    def clear(self) -> None:
+        """Start an empty queue for a new connection."""
+        self._queue = asyncio.Queue()
+        self._counts.queue_messages = 0
+        self._counts.queue_bytes = 0
+
+    def connected(self, connection: BrokerConnection) -> None:
+        """Control the reading of this connection from now on."""
+        self._connection = connection
+
+    def lost(self) -> None:
+        """Mark the end of the connection's messages."""
+        self._connection = None
+        self._paused = False
+        self._queue.put_nowait(None)
+
+    def put(self, message: Message) -> None:
+        """Queue a message. One with QoS 0 is dropped and counted if the queue is full."""
+        counts = self._counts
+        if self._is_full() and not message.packet_id:
+            counts.dropped_qos0 += 1
+            return
+        counts.queue_messages += 1
+        counts.queue_bytes += len(message.payload)
+        counts.queue_messages_high = max(counts.queue_messages_high, counts.queue_messages)
+        counts.queue_bytes_high = max(counts.queue_bytes_high, counts.queue_bytes)
+        self._queue.put_nowait(message)
+        self._regulate()
+
+    async def get(self) -> Message | None:
+        """Return the next message, which keeps its room until `done`; None after the connection's last one."""
+        return await self._queue.get()
+
+    def done(self, message: Message) -> None:
+        """Free the room of a handled message."""
+        self._counts.queue_messages -= 1
+        self._counts.queue_bytes -= len(message.payload)
+        self._counts.received += 1
+        self._regulate()
+
+    @contextmanager
+    def awaiting_acknowledgment(self) -> Iterator[None]:
+        """Count a call that waits for the broker. With reading paused, a handler that made it would deadlock."""
+        self._calls += 1
+        self._regulate()
+        try:
+            yield
+        finally:
+            self._calls -= 1
+            self._regulate()
+
+    def _is_full(self) -> bool:
+        counts, limits = self._counts, self._config
+        return counts.queue_messages >= limits.queue_messages or counts.queue_bytes >= limits.queue_bytes
+
+    def _is_half_empty(self) -> bool:
+        counts, limits = self._counts, self._config
+        return 2 * counts.queue_messages <= limits.queue_messages and 2 * counts.queue_bytes <= limits.queue_bytes
+
+    def _regulate(self) -> None:
+        """Stop reading when the queue is full, and read again when half of it is handled or the handler is stuck."""
+        if self._connection is None:
+            return
+        has_room = self._is_half_empty()
+        if has_room:
+            self._stuck = False
+        must_read = self._stuck and self._calls
+        if not self._paused and self._is_full() and not must_read:
+            self._paused = True
+            self._counts.pauses += 1
+            self._connection.pause_reading()
+        elif self._paused and (has_room or must_read):
+            self._paused = False
+            self._connection.resume_reading()
+        if self._paused and self._calls and self._stuck_timer is None:
+            self._stuck_timer = asyncio.get_running_loop().call_later(_STUCK, self._check_stuck, self._counts.received)
+
+    def _check_stuck(self, received: int) -> None:
+        self._stuck_timer = None
+        self._stuck = self._counts.received == received
+        self._regulate()

@@ -1,0 +1,62 @@
+"""Track the filters that a session wants, and those that the broker must still drop."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from fleetfed.shared.mqtt import leftovers
+
+
+class Subscriptions:
+    """A session's filters, across connections and processes.
+
+    Args:
+        permanent: the filters that every process subscribes to.
+        state: directory in which to remember the other filters for the next process (`leftovers`).
+
+    Attributes:
+        wanted: the filters to subscribe to on every connect, in order.
+        unwanted: filters that the broker may still have.
+    """
+
+    def __init__(self, permanent: Sequence[str], state: Path | None) -> None:
+        self.wanted: list[str] = []
+        self.unwanted = leftovers.read(state)
+        self._permanent: set[str] = set()
+        self._state = state
+        self.add_permanent(permanent)
+
+    def add_permanent(self, filters: Sequence[str]) -> None:
+        """Add filters that the next process will want too."""
+        self._permanent.update(filters)
+        self._add(filters)
+
+    def add_temporary(self, filters: Sequence[str]) -> list[str]:
+        """Add filters that the next process must drop; return the new ones."""
+        new = self._add(filters)
+        self._save()
+        return new
+
+    def forget(self, filters: Sequence[str]) -> None:
+        """Remove filters that the broker has rejected."""
+        self.wanted = [each for each in self.wanted if each not in filters]
+
+    def drop(self, filters: Sequence[str]) -> None:
+        """Remove filters. They stay unwanted until `confirm_dropped`."""
+        self.unwanted.update(filters)
+        self.forget(filters)
+
+    def confirm_dropped(self, filters: Sequence[str]) -> None:
+        """Record that the broker no longer has these filters."""
+        self.unwanted.difference_update(filters)
+        self._save()
+
+    def _add(self, filters: Sequence[str]) -> list[str]:
+        new = [each for each in dict.fromkeys(filters) if each not in self.wanted]
+        self.wanted += new
+        self.unwanted.difference_update(filters)
+        return new
+
+    def _save(self) -> None:
+        leftovers.write(self._state, self.unwanted.union(self.wanted) - self._permanent)
