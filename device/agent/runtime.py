@@ -37,6 +37,7 @@ from fleetfed.device.link.session import (
     ReceivedMessage,
 )
 from fleetfed.device.link.uploader import Uploader
+from fleetfed.device.link.watch import LinkWatch
 from fleetfed.device.modes.disclosure import Disclosure, redact
 from fleetfed.device.participation import consent
 from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
@@ -70,10 +71,6 @@ from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, MemberKind, SiteTopic
 _log = logging.getLogger(__name__)
 
 _SHORTEST_WAIT: Final = 0.001
-_ARRIVING: Final = 1024
-"""Bytes received since the last message from which another one is taken to be on its way; pings are fewer."""
-_LONGEST_SILENCE: Final = 3_600_000
-"""Milliseconds without a message after which the device checks that the broker still accepts it."""
 
 _Item = (
     ReceivedMessage
@@ -221,9 +218,7 @@ class DeviceRuntime:
             setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
             self._sensors = SensorProcess(setup, self._queue.put)
         self._systemd = Notifier()
-        self._received = 0
-        self._steady = steady
-        self._silent_since = steady()
+        self._link_watch = LinkWatch(traffic, steady)
         self._stopping = False
         self._is_moving = False
         self._ended = threading.Event()
@@ -329,8 +324,7 @@ class DeviceRuntime:
             case ReceivedMessage(topic, payload, retained):
                 self._on_received(topic, payload, retained=retained)
                 self._session.ack()
-                self._silent_since = self._steady()
-                self._received = self._session.meter.snapshot().received
+                self._link_watch.on_message()
             case LinkProbed(sent):
                 self._sync.on_probed(sent, self._clock())
             case PublishDone():
@@ -397,8 +391,11 @@ class DeviceRuntime:
         watch, now = self._idle_watch, steady_ms()
         if watch is None:
             return False
-        fetching = self._sync.is_fetching or self._bulletin.is_fetching
-        workload = Workload.BUSY if self._is_busy() else Workload.EXPECTED if fetching else Workload.NONE
+        workload = Workload.NONE
+        if self._is_busy():
+            workload = Workload.BUSY
+        elif self._sync.is_fetching or self._bulletin.is_fetching:
+            workload = Workload.EXPECTED
         if not self._worker.data.problem and not self._readiness.current.missing:
             workload = max(workload, watch.expected_from(self._receiver.node, now=now, fleet_time=self._clock()))
         reason = "" if self._sender.online else self._reporter.not_ready_reason()
@@ -420,8 +417,7 @@ class DeviceRuntime:
     def _fire_timers(self) -> None:
         deadline, now = self.next_deadline(), self._clock()
         if deadline is not None and deadline <= now:
-            before, self._received = self._received, self._session.meter.snapshot().received
-            if self._received - before >= _ARRIVING:
+            if self._link_watch.take_progress():
                 self._executor.handle(events.LinkBusy())
             self._on_model(self._sync.on_timer(now))
             self._executor.handle(TimerFired())
@@ -598,8 +594,7 @@ class DeviceRuntime:
 
         Mosquitto keeps a revoked device connected and answers its pings, but delivers nothing to it.
         """
-        if (now := self._steady()) - self._silent_since >= _LONGEST_SILENCE:
-            self._silent_since = now
+        if self._link_watch.take_silence():
             self._announcer.announce()
 
     def _check_clock(self) -> None:
