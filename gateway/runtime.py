@@ -22,10 +22,12 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.engine.executor import InstructionExecutor
 from fleetfed.gateway.engine.receiver import GatewayReceiver
+from fleetfed.gateway.engine.timer import DeadlineTimer
 from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
 from fleetfed.gateway.machine.round_state import GatewayContext
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
+from fleetfed.gateway.publishing.announcer import Announcer
 from fleetfed.gateway.publishing.bulletin import BulletinPublisher
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
 from fleetfed.gateway.publishing.relay import Relay
@@ -43,7 +45,7 @@ from fleetfed.shared.mqtt.download import WINDOW
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
@@ -129,16 +131,19 @@ class Gateway(Service):
         self.clock = FleetClock(certificate, own=unix_ms, steady=steady_ms, last=self.trust.issued)
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
-        self._unknown, self._announced_unknown = UnknownFields(self._verifier), ("", "")
-        self._presence = OwnPresence(certificate, self.clock, software=self.software, unknown=self._unknown)
-        self._presence.tasks = self.task_names
-        self._signer = identity.signer(sequence=SequenceFile(state / "sequence"), randomness=secrets.token_bytes)
+        self._unknown = UnknownFields(self._verifier)
+        presence = OwnPresence(certificate, self.clock, software=self.software, unknown=self._unknown)
+        presence.tasks = self.task_names
+        signer = identity.signer(sequence=SequenceFile(state / "sequence"), randomness=secrets.token_bytes)
         self._disk_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-journal")
         self._work_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-work")
         self._journal = Journal(state / "journal.db")
         self.writer = JournalWriter(self._journal, self._disk_thread)
         self._worker = WorkQueue(self._work_thread)
-        self._make_sessions()
+        self._make_sessions(presence)
+        self._announcer = Announcer(
+            presence, self._unknown, below=self._below, above=self._above, site=self.site, upstream=self.upstream
+        )
         self._bulletin = BulletinPublisher(self._below.retain, self.site, limit=self._below.config.chunk)
         with self._closing_on_error():
             stored = self._journal.load()
@@ -162,7 +167,7 @@ class Gateway(Service):
             journal=self._journal,
             writer=self.writer,
             worker=self._worker,
-            signer=self._signer,
+            signer=signer,
             below=self._below,
             above=self._above,
             bulletin=self._bulletin,
@@ -212,15 +217,13 @@ class Gateway(Service):
             on_revocations=self._on_revocations,
             on_upstream_restart=self._on_upstream_restart,
             clock=self.clock,
-            on_receipt=lambda header, at: self._clock_answered.set() if self.clock.apply_receipt(header, at) else None,
+            on_receipt=self._on_receipt,
             unknown=self._unknown,
             on_trust_metadata=self._on_trust_metadata,
             # Telemetry is only read by monitoring.
             on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
         )
-        self._timer_changed = asyncio.Event()
-        self._deadline: int | None = None
-        self._site_connected = asyncio.Event()
+        self._timer = DeadlineTimer(self.machine.next_deadline, self.clock, partial(self.executor.handle, TimerFired()))
         if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin"):
             self._relay_revocations(revoked)
         if self.trust.bundle:
@@ -260,20 +263,18 @@ class Gateway(Service):
         config = replace(self.config, state=task_directory(self.config.state, name))
         return type(self)(config, replace(self._identity, task=name), self._shared)
 
-    def _make_sessions(self) -> None:
+    def _make_sessions(self, presence: OwnPresence) -> None:
         config, directory, task = self.config, self.config.identity, self._identity.task
         below = [self.site.everything_up()]
         above = [self.upstream.broadcast(what) for what in UPSTREAM_BROADCASTS]
         above.append(self.upstream.all_down(MemberKind.GATEWAY, self.id))
         will_above = WillMessage(
             topic=self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE),
-            payload=self._presence.will,
+            payload=presence.will,
             qos=1,
             retain=True,
         )
-        will_below = WillMessage(
-            topic=self.site.broadcast(Broadcast.NODE), payload=self._presence.will(), qos=1, retain=True
-        )
+        will_below = WillMessage(topic=self.site.broadcast(Broadcast.NODE), payload=presence.will(), qos=1, retain=True)
         connection = config.broker.connection(client_id=self.id, identity=directory)
         if config.shared:
             self._below = self._above = TaskSession(
@@ -315,15 +316,14 @@ class Gateway(Service):
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Continue from the journal, and return the tasks of a running gateway."""
-        self._presence.on_demand = self.idle_watch is not None
+        self._announcer.presence.on_demand = self.idle_watch is not None
         self.executor.execute(self.machine.resume(self.clock()))
         if self.trust.trust is not None:
             self._handle(ev.CoordinatorsChanged(listed=frozenset(self.trust.coordinators)))
-        self._timer_changed.set()
         return [
             self.writer.run(),
             self._worker.run(),
-            self._run_timer(),
+            self._timer.run(),
             self._watch_clock(),
             self._save_roster(),
             self.relay.run(),
@@ -350,15 +350,9 @@ class Gateway(Service):
         if state is MemberState.DISCONNECTED and self.machine.workload(self.clock()) is Workload.BUSY:
             # The open round waits for a lost gateway, so a restart costs none of the updates that it has accepted.
             state = MemberState.LOST
-        gone = self._presence.say(state)
-        if self._below is self._above:
-            # The session's will, and so its goodbye, is for the tier above; the site needs its own.
-            self._below.retain(self.site.broadcast(Broadcast.NODE), gone)
         try:
             async with asyncio.timeout(_GOODBYE):
-                await asyncio.gather(
-                    *(session.say_goodbye(gone) for session in {self._below, self._above}), return_exceptions=True
-                )
+                await self._announcer.say_goodbye(state)
                 await self.executor.drain()
         except TimeoutError:
             _log.warning(
@@ -374,17 +368,6 @@ class Gateway(Service):
             Workload.BUSY if self._below.is_publishing or self._bulletin.is_holding else Workload.NONE,
         )
 
-    async def _run_timer(self) -> None:
-        while True:
-            self._deadline = deadline = self.machine.next_deadline()
-            wait = None if deadline is None else max(0, deadline - self.clock()) / 1000
-            try:
-                async with asyncio.timeout(wait):
-                    await self._timer_changed.wait()
-                    self._timer_changed.clear()
-            except TimeoutError:
-                self.executor.handle(TimerFired())
-
     def _handle(self, event: ev.Event) -> None:
         """Pass an event to the machine, count what monitoring needs, and update the timer."""
         if isinstance(event, ev.PresenceArrived) and event.kind is MemberKind.DEVICE:
@@ -396,29 +379,19 @@ class Gateway(Service):
                 _log.error("two processes use the identity %s. Stop one, or issue a second identity", event.member)
         else:
             self.executor.handle(event)
-        self._update_timer()
-
-    def _update_timer(self) -> None:
-        if self.machine.next_deadline() != self._deadline:
-            self._timer_changed.set()
+        self._timer.update()
 
     # --- Connections ---------------------------------------------------------------------------------------------
 
     async def _on_site_connected(self, session_present: bool) -> None:
-        self._announce_to_site()
-        if not self._site_connected.is_set():
+        self._announcer.announce_to_site()
+        if not self._announcer.site_connected.is_set():
             self._await_members()
-            self._site_connected.set()
+            self._announcer.site_connected.set()
         else:
             if not session_present:
                 self._handle(ev.BrokerRestarted())
             self._await_reconnects()
-
-    def _announce_to_site(self) -> None:
-        self._below.retain(self.site.broadcast(Broadcast.NODE), self._presence.say(MemberState.READY))
-
-    def _announce_upstream(self) -> None:
-        self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE), self._presence.ready)
 
     async def _on_site_lost(self, reason: str) -> None:
         self._await_reconnects()
@@ -436,8 +409,8 @@ class Gateway(Service):
 
     async def _on_upstream_connected(self, session_present: bool) -> None:
         # A gateway is ready once it can serve its site, so that no round waits for one that cannot.
-        await self._site_connected.wait()
-        self._announce_upstream()
+        await self._announcer.site_connected.wait()
+        self._announcer.announce_upstream()
         self.relay.reconnected()
         self._handle(ev.UpstreamConnected())
         self.set_connected(True)
@@ -465,7 +438,11 @@ class Gateway(Service):
         # The broker gets its acknowledgment only after this, which slows down senders while memory is short.
         await self._worker.room()
         await self.writer.room()
-        self._update_timer()
+        self._timer.update()
+
+    def _on_receipt(self, header: bytes, issued_at: int) -> None:
+        if self.clock.apply_receipt(header, issued_at):
+            self._clock_answered.set()
 
     def _on_served(self, event: ev.ModelServed) -> None:
         self._unknown.forget(CARD)
@@ -477,16 +454,12 @@ class Gateway(Service):
         self._announce_unknown()
 
     def _announce_unknown(self) -> None:
-        """Tell the tier above if this gateway has become too old, or is no longer."""
-        before, self._announced_unknown = self._announced_unknown, (self._unknown.blocking, self._unknown.reported)
-        if before != self._announced_unknown and self._above.connected and self._site_connected.is_set():
-            self._announce_upstream()
+        if self._announcer.announce_unknown():
             self.update_status()
 
     def _on_upstream_restart(self) -> None:
         """Repeat presence and messages, since the restarted node above may have missed them."""
-        if self._above.connected and self._site_connected.is_set():
-            self._announce_upstream()
+        if self._announcer.repeat_upstream():
             self._handle(ev.UpstreamConnected())
 
     async def _request_chunks(self, need: Need) -> None:
@@ -551,7 +524,7 @@ class Gateway(Service):
         _log.warning("%s", self.clock.describe() or "this machine's clock agrees with the fleet's again")
         self._await_members()
         if self._below.connected:
-            self._announce_to_site()
+            self._announcer.announce_to_site()
         if self._above.connected:
             await self._on_upstream_connected(True)
             # Messages that were rejected as expired may be valid by the corrected time.
@@ -584,7 +557,7 @@ class Gateway(Service):
 
     def status(self) -> dict[str, object]:
         """Return the content of ``status.json``."""
-        manifest, rnd = self.relay.manifest, self.machine.round
+        manifest = self.relay.manifest
         site, upstream = self._below.meter.snapshot(), self._above.meter.snapshot()
         shared = self._below is self._above
         return {
@@ -598,18 +571,33 @@ class Gateway(Service):
             "wire": asdict(site if shared else site + upstream),
             "rejected": self.rejections.snapshot(),
             "accepted": self.executor.accepted,
-            "round": rnd.record.plan.round if rnd else self.machine.last_round,
-            "round_state": rnd.state if rnd else self.machine.state,
-            "mode": rnd.record.plan.mode if rnd else self.machine.previous.mode,
-            "aborted": rnd.record.aborted if rnd else self.machine.previous.aborted,
-            "answered": rnd.answered if rnd else 0,
-            "expected": rnd.devices.tally.expected if rnd else 0,
+            **self._round_status(),
             "level": self.machine.members.level,
             "journal_commits": self.writer.commits,
             "trust": self.trust.status(self.clock()),
             "clock": self.clock.describe(),
             "quota": "; ".join(filter(None, {each.quota.status() for each in (self._below, self._above)})),
             "certificates": self._below.certificates.check(self.certificate),
+        }
+
+    def _round_status(self) -> dict[str, object]:
+        machine, rnd = self.machine, self.machine.round
+        if rnd is None:
+            return {
+                "round": machine.last_round,
+                "round_state": machine.state,
+                "mode": machine.previous.mode,
+                "aborted": machine.previous.aborted,
+                "answered": 0,
+                "expected": 0,
+            }
+        return {
+            "round": rnd.record.plan.round,
+            "round_state": rnd.state,
+            "mode": rnd.record.plan.mode,
+            "aborted": rnd.record.aborted,
+            "answered": rnd.answered,
+            "expected": rnd.devices.tally.expected,
         }
 
     def collect(self) -> Samples:

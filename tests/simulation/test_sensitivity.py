@@ -90,15 +90,15 @@ def _duplicate_counts() -> AbstractContextManager[Any]:
 
     def forgetful(method: Any) -> Any:
         def without(self: RoundMachine, *arguments: Any, **named: Any) -> Any:
-            accepted, ids = dict(self.record.accepted), dict(self._device_of)
+            accepted, ids = dict(self.record.accepted), set(self._message_ids)
             self.record.accepted.clear()
-            self._device_of.clear()
+            self._message_ids.clear()
             try:
                 return method(self, *arguments, **named)
             finally:
                 for name, update in accepted.items():
                     self.record.accepted.setdefault(name, update)
-                self._device_of.update(ids)
+                self._message_ids.update(ids)
 
         return without
 

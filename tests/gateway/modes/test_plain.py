@@ -118,7 +118,7 @@ async def test_quarantined_device_is_notified_not_awaited_and_its_update_rejecte
     await gateway.quiet()
     told = {name: [(each.header, each.reason) for each in gateway.receipts(name)] for name in ("d-0", "d-1", "d-2")}
     assert told == {"d-0": [], "d-1": [(hash, "quarantined")], "d-2": [(hash, "quarantined")]}
-    assert gateway.round().expected == {"d-0"}
+    assert gateway.round().devices.expected() == {"d-0"}
     await gateway.crash()
     await gateway.start()
     update = gateway.fleet.update("d-1", plan, hash, body=gateway.fleet.body(honest(1)[0]))
@@ -135,7 +135,7 @@ async def test_a_plan_waits_for_the_quarantine_list_that_it_names(gateway: Gatew
     gateway.receiver.receive(topic, encode_quarantine(("d-0",)))
     assert gateway.machine.last_round == 0
     gateway.receiver.receive(topic, listed)
-    assert gateway.round().expected == {"d-0"}
+    assert gateway.round().devices.expected() == {"d-0"}
 
 
 async def test_plan_size_is_independent_of_the_quarantine_list_length(gateway: GatewayHarness) -> None:
