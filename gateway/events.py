@@ -427,7 +427,7 @@ class StoreReveal:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreAnswered:
+class StoreDone:
     """Store that the tier above needs nothing more in this round; bodies and secrets are deleted with it."""
 
 
@@ -634,7 +634,7 @@ Instruction = (
     | StoreProposal
     | StoreCommit
     | StoreReveal
-    | StoreAnswered
+    | StoreDone
     | StoreRejection
     | ForgetRound
     | StoreResults

@@ -344,10 +344,10 @@ class InstructionExecutor:
             case ev.SendReveal():
                 self._send_up("reveal", Verb.REVEAL)
             # The round is over.
-            case ev.StoreAnswered():
+            case ev.StoreDone():
                 self._end_upload()
                 self._sum = None
-                writer.store(rows.answered_rows())
+                writer.store(rows.done_rows())
             case ev.ForgetRound(round=round):
                 self._end_upload()
                 self._sum, self._cosign = None, b""

@@ -25,7 +25,13 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.modes.select import rules_of
 from fleetfed.gateway.round import report
-from fleetfed.gateway.round.closing import SiteProgress, closes_at, site_deadline, stragglers_had_time, waits_for
+from fleetfed.gateway.round.closing import (
+    SiteProgress,
+    closes_at,
+    is_shown_as_awaited,
+    site_deadline,
+    stragglers_had_time,
+)
 from fleetfed.gateway.round.participants import Participants
 from fleetfed.gateway.round.retry import RetryTimer
 from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
@@ -54,8 +60,8 @@ class GatewayContext:
         gateway: its id.
         direct: whether the coordinator serves its upstream site.
         level: its height in the tree. It is 0 if only devices are below it.
-        settled: unix milliseconds until which presence may be incomplete after a start; until then, a round closes only
-            at its deadline.
+        settled: unix milliseconds until which presence may be incomplete after a start; until then, no quorum closes
+            a round.
         awake: unix milliseconds by which devices have reconnected after an outage of the site's broker, or timers have
             started them; else 0. A quorum gives missing devices their training time from then on.
         journal_limit: bytes that one round may take on disk.
@@ -89,7 +95,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         devices, gateways: the record of each invited member.
         rules: what differs between plain and secure rounds.
         comparison: the outliers among plain updates; set as the round closes.
-        rejected: the number of rejected updates and declines, by reason.
+        rejected: counts by reason the answers that `handle` has rejected or withdrawn, not those that `admit` rejects.
 
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
@@ -390,7 +396,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return [ev.DropUpdates(tuple(withdrawn), str(reason))]
 
     def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
-        assert self.state is RoundState.PROPOSED, "only a closed round is proposed"
+        assert self.state is RoundState.PROPOSED, "only a fixed set of updates is proposed"
         self.record.proposal = SentMessage(event.message_id, event.header)
         return [ev.StoreProposal(event.raw), *self._send(ev.SendProposal(), now)]
 
@@ -481,7 +487,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         count = len(own) + sum(parts.values())
         if not count:
             self.state = RoundState.CLOSED
-            return [ev.StoreAnswered()]
+            return [ev.StoreDone()]
         if any(part and self.record.children[name].reveal is None for name, part in parts.items()):
             return []
         return [ev.MakeReveal(commit=commit, own=own, count=count, work=self.rules.reveal_work(len(own)))]
@@ -526,7 +532,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         rejected = []
         if event.reason is not None:
             rejected = [ev.CountRejection("own proposal or reveal", event.reason, event.detail)]
-        return [*rejected, ev.StoreAnswered()]
+        return [*rejected, ev.StoreDone()]
 
     def next_deadline(self) -> int | None:
         """Return when to close the round, to send a message again, or to give up; in unix milliseconds."""
@@ -542,7 +548,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if give_up_at is not None and now >= give_up_at:
             self.state = RoundState.CLOSED
             self._retry.stop()
-            return [ev.StoreAnswered()]
+            return [ev.StoreDone()]
         if self._retry.due is not None and now >= self._retry.due:
             return self._send_again(now)
         return []
@@ -581,11 +587,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     @property
     def awaited(self) -> set[str]:
-        """Members that the round stays open for."""
+        """The members that operators see as awaited."""
         if self.state is not RoundState.OPEN:
             return set()
-        devices = {name for name, each in self.devices.items() if waits_for(each, shortfall=self._shortfall)}
-        gateways = {name for name, each in self.gateways.items() if waits_for(each)}
+        devices = {name for name, each in self.devices.items() if is_shown_as_awaited(each, shortfall=self._shortfall)}
+        gateways = {name for name, each in self.gateways.items() if is_shown_as_awaited(each)}
         return devices | gateways
 
     @property

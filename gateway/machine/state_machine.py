@@ -60,11 +60,11 @@ class GatewayState(StrEnum):
     """State of the gateway between and during rounds."""
 
     IDLE = "idle"
-    """No round is open."""
+    """There is no current round."""
     WAITING = "waiting"
     """A plan has arrived, and its model has not."""
     ROUND = "round"
-    """A round is open; `RoundMachine` has its state."""
+    """There is a current round, in any of `RoundMachine`'s states."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -444,8 +444,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             record,
             ring,
             replace(self.context, level=self.members.level),
-            devices=self.members.invited(MemberKind.DEVICE),
-            gateways=self.members.invited(MemberKind.GATEWAY),
+            devices=self.members.present(MemberKind.DEVICE),
+            gateways=self.members.present(MemberKind.GATEWAY),
             delayed=self.members.delayed(),
             away=self.members.away(record.plan, now),
             attendance=self.members.attendance,

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from fleetfed.gateway.members.site import INVITED, Members
+from fleetfed.gateway.members.site import PRESENT, Members
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
@@ -115,7 +115,7 @@ class DeviceListing:
             if self._members.is_too_old(name):
                 # Operators see only the direct gateways, so this one's devices report it.
                 each = replace(each, devices=tuple(replace(row, problem="gateway_too_old") for row in each.devices))
-            away = self._members.state(MemberKind.GATEWAY, name) not in INVITED
+            away = self._members.state(MemberKind.GATEWAY, name) not in PRESENT
             devices += (replace(device, state=MemberState.LOST) for device in each.devices) if away else each.devices
         many = len(devices) > limits.MAX_LISTED
         if many:

@@ -24,7 +24,7 @@ from fleetfed.shared.wire.topics import MemberKind
 _MAX_LEVEL: Final = 7
 _LONG_ABSENCE: Final = 600_000
 """Milliseconds from which an absence is part of a device's routine, and not a restart or a broken connection."""
-INVITED: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
+PRESENT: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +131,7 @@ class Members:
         }
 
     def remove(self, kind: MemberKind, member: str) -> bool:
-        """Remove a member that left the site permanently; return whether it was known."""
+        """Remove a member until its next presence; return whether it was known."""
         return self._known[kind].pop(member, None) is not None
 
     def _is_revoked(self, presence: Presence) -> bool:
@@ -203,20 +203,20 @@ class Members:
         """Return all devices of the site, in the order of their first presence."""
         return iter(self._known[MemberKind.DEVICE].items())
 
-    def invited(self, kind: MemberKind) -> Iterator[str]:
-        """Return the members that a round invites if it opens now, sleeping ones included."""
-        return (name for name, member in self._known[kind].items() if member.state in INVITED)
+    def present(self, kind: MemberKind) -> Iterator[str]:
+        """Return the members that are ready or asleep. A plan may invite fewer of them."""
+        return (name for name, member in self._known[kind].items() if member.state in PRESENT)
 
     def candidates(self, labels: Mapping[str, str]) -> tuple[list[str], int]:
-        """Return the invited devices that have these labels, and the number of invited devices below other gateways."""
+        """Return the present devices that have these labels, and the number of present devices below other gateways."""
         own = [
             name
             for name, each in self.devices()
-            if each.state in INVITED and labels.items() <= each.presence.labels.items()
+            if each.state in PRESENT and labels.items() <= each.presence.labels.items()
         ]
         below = 0
         for gateway in self._known[MemberKind.GATEWAY].values():
-            if gateway.state in INVITED and gateway.device_count:
+            if gateway.state in PRESENT and gateway.device_count:
                 below += gateway.device_count.ready + gateway.device_count.sleeping
         return own, _bounded(below)
 
@@ -300,7 +300,7 @@ class Members:
             if below is None:
                 continue
             devices += below.devices
-            if gateway.state in INVITED:
+            if gateway.state in PRESENT:
                 states[MemberState.READY] += below.ready
                 states[MemberState.SLEEPING] += below.sleeping
                 states[MemberState.RESTING] += below.resting

@@ -29,7 +29,7 @@ class SiteProgress:
         opened: when the round opened here.
         deadline: when it closes in any case (`site_deadline`).
         settled: until when presence may be incomplete after the gateway's start.
-        last_start: when the last device became ready, or can have reconnected after an outage.
+        last_start: when the last device first became ready, or can have reconnected after an outage.
         last_answer: when the last device answered.
         opened_empty: whether no member was ready or asleep when the round opened.
         must_close: whether the sum is full, or the tier above has closed the round.
@@ -59,8 +59,11 @@ def site_deadline(plan: Plan, level: int) -> int:
     return min(plan.expires, plan.deadline + round(level * step))
 
 
-def waits_for(member: Participant, *, shortfall: int = 0) -> bool:
-    """Return whether operators see a member as one that the round waits for."""
+def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
+    """Return whether operators see a member as one that the round waits for.
+
+    `closes_at` may also keep the round open for absent devices, or for the site's share, without naming anybody.
+    """
     if member.counts_as_away:
         return member.is_occasional or shortfall > 0
     return member.state is ParticipantState.AWAITED

@@ -15,13 +15,13 @@ class ParticipantState(StrEnum):
     AWAITED = "awaited"
     """It has been ready or asleep in this round. It stays awaited if its connection breaks."""
     ABSENT = "absent"
-    """It would be awaited, but it missed the last rounds (`Attendance`)."""
+    """It is ready or asleep, but it was absent from the last rounds (`Attendance`). So it is not awaited."""
     AWAY = "away"
-    """It is resting, or was not ready when the round opened. It may return in time."""
+    """It went from ready to resting, or was not ready when the round opened. It may return in time."""
     RETURNED = "returned"
     """It was away and is back, but it missed the last rounds. So the round waits no longer for it than before."""
     GONE = "gone"
-    """It has disconnected on purpose, cannot train, or is revoked."""
+    """It has disconnected on purpose, cannot train, is revoked, or has reconnected only to rest."""
     ANSWERED = "answered"
     """It has sent an update, a decline or a proposal. This state is final."""
 
@@ -34,7 +34,7 @@ class Participant:
         state: what the round expects from it.
         is_delayed: while awaited, whether it has been asleep or in a long transfer.
         is_reading: while awaited, whether its training started late because it had to read its examples.
-        is_occasional: while away or returned, whether its last long absence was shorter than the round's deadline.
+        is_occasional: while away or returned, whether it routinely comes back within a round's deadline.
         is_ready: whether it can train now.
         ready_at: when it last became ready, in unix milliseconds; None if that has not happened during the round.
         was_present: whether it has been ready or asleep in this round.
@@ -91,7 +91,7 @@ class Participant:
 
         if new.state is not ParticipantState.AWAITED:
             return new
-        # A delay outlasts its cause, because the training starts late. Only a broken connection ends it.
+        # A delay outlasts its cause, because the training starts late. But a lost device has no such excuse.
         if presence is MemberState.LOST:
             return replace(new, is_delayed=False, is_reading=False)
         if transfer == READING_DATA:

@@ -27,7 +27,7 @@ class Participants:
     Attributes:
         tally: the counts of the records. Every message needs them, so they are updated instead of recounted.
         last_answer: when the last answer came, in unix milliseconds; 0 for none.
-        last_start: when the last awaited member became ready during the round, in unix milliseconds; 0 for none.
+        last_start: the last time that an awaited member first became ready in this round; 0 for never.
     """
 
     def __init__(

@@ -19,7 +19,11 @@ _LABELS: Final = 64
 
 
 class RoundState(StrEnum):
-    """State of the gateway's part of a round."""
+    """State of the gateway's part of a round.
+
+    A round *closes* when it stops accepting updates, which leads to `PROPOSED`. `CLOSED` comes last: nothing is left
+    to send.
+    """
 
     OPEN = "open"
     PROPOSED = "proposed"
@@ -36,7 +40,7 @@ class AcceptedUpdate:
         message_id, header: identify the message.
         serial, owner: the serial number and owner in the device's certificate.
         size: bytes of the message.
-        length: its norm, for the comparison with other updates; unknown after a restart.
+        length: its norm, for the comparison with other updates; None if the mode hides it.
     """
 
     message_id: MessageId
@@ -76,7 +80,7 @@ class SavedRound:
             have lost their presence, and they may start later than the gateway.
         void: accepted updates that were withdrawn before the proposal, and why.
         aborted: why the gateway rejected the commit, and aborted the round; empty if it did not.
-        answered: whether the tier above needs nothing more.
+        done: whether the tier above needs nothing more, or the gateway has given up on it.
     """
 
     plan: Plan
@@ -92,7 +96,7 @@ class SavedRound:
     commit: ev.CommitArrived | None = None
     reveal: SentMessage | None = None
     aborted: str = ""
-    answered: bool = False
+    done: bool = False
 
     def invites(self, device: str) -> bool:
         """Return whether the plan selects a device, and has not quarantined it."""
@@ -123,7 +127,7 @@ class SavedRound:
 
     def state(self) -> RoundState:
         """Return the state that follows from what is stored."""
-        if self.answered:
+        if self.done:
             return RoundState.CLOSED
         if self.reveal:
             return RoundState.REVEALED

@@ -123,7 +123,7 @@ def reveal_rows(raw: bytes) -> Rows:
     return [*fact_rows("reveal", raw), *_erase()]
 
 
-def answered_rows() -> Rows:
+def done_rows() -> Rows:
     """Return rows for a round of which the tier above needs nothing more; they delete bodies and secrets."""
     return [*fact_rows("answered", b"\x01"), *_erase()]
 
@@ -350,7 +350,7 @@ class Journal:
         if "reveal" in facts:
             record.reveal = _sent(facts["reveal"])
         record.aborted = facts.get("aborted", b"").decode()
-        record.answered = "answered" in facts
+        record.done = "answered" in facts
         return record
 
     def headers(self) -> dict[MessageId, bytes]:

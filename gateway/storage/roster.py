@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final
 
-from fleetfed.gateway.members.site import INVITED, Member, Members
+from fleetfed.gateway.members.site import PRESENT, Member, Members
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
@@ -98,7 +98,7 @@ class RosterFile:
         """Write the file if the membership has changed. Times are written every `REFRESH`, and by the last call."""
         roster = SiteRoster(devices={})
         for name, each in self._members.devices():
-            if each.state not in INVITED and now - each.seen >= KEPT:
+            if each.state not in PRESENT and now - each.seen >= KEPT:
                 continue
             entries = roster.stopped if each.state is MemberState.DISCONNECTED else roster.devices
             entries[name] = RosterEntry(

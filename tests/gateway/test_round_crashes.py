@@ -81,7 +81,7 @@ class Disk:
                 case ev.StoreReveal():
                     assert stored.commit is not None
                     stored.reveal = SentMessage(name_of("reveal"), stored.commit.header)
-                case ev.StoreAnswered():
+                case ev.StoreDone():
                     stored.answered = True
                 case ev.MakeRejection(commit=rejected):
                     made = ev.RevealMade(plan=HASH, commit=rejected.header, message_id=name_of("rejection"), raw=b"")
@@ -102,7 +102,7 @@ class Disk:
             commit=self.record.commit,
             reveal=self.record.reveal,
             aborted=self.record.aborted,
-            answered=self.record.answered,
+            answered=self.record.done,
         )
         context = GatewayContext(gateway="g", direct=True, settled=0)
         machine = RoundMachine(record, FLEET.ring, context, devices=DEVICES, gateways=("g-1",), now=T0)

@@ -447,7 +447,7 @@ def test_child_gateway_accepts_a_commit_that_lists_members_of_other_sites(make: 
 
 def test_an_empty_commit_needs_no_reveal(make: Make) -> None:
     machine = proposed(make("a"), "a")
-    assert kinds(machine.handle(commit(), T0)) == ["StoreCommit", "DropUpdates", "StoreAnswered"]
+    assert kinds(machine.handle(commit(), T0)) == ["StoreCommit", "DropUpdates", "StoreDone"]
     assert machine.state is RoundState.CLOSED
 
 
@@ -483,9 +483,9 @@ def test_reveal_receipt_or_proposal_rejection_closes_the_round(make: Make) -> No
     machine.handle(commit("a"), T0)
     machine.handle(revealed(commit("a")), T0)
     assert machine.handle(receipt("unknown"), T0) == []
-    assert kinds(machine.handle(receipt("reveal"), T0)) == ["StoreAnswered"]
+    assert kinds(machine.handle(receipt("reveal"), T0)) == ["StoreDone"]
     rejected = proposed(make("a"), "a")
-    assert kinds(rejected.handle(receipt("proposal", RejectReason.LATE), T0)) == ["CountRejection", "StoreAnswered"]
+    assert kinds(rejected.handle(receipt("proposal", RejectReason.LATE), T0)) == ["CountRejection", "StoreDone"]
 
 
 def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> None:
@@ -500,7 +500,7 @@ def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> Non
         void = machine.next_deadline()
         assert void == PLAN.expires + KEPT
         assert machine.handle(TimerFired(), void - 1) == []
-        assert kinds(machine.handle(TimerFired(), void)) == ["StoreAnswered"]
+        assert kinds(machine.handle(TimerFired(), void)) == ["StoreDone"]
         assert machine.next_deadline() is None
         assert kinds(machine.handle(commit("a", version=1), void)) == ["CountRejection"]
 

@@ -104,7 +104,7 @@ def test_not_ready_device_is_not_invited_and_its_problem_is_reported() -> None:
     stuck = Presence(state=MemberState.NOT_READY, session=1, since=7, software="device 1", problem="data_missing")
     assert members.take_presence(MemberKind.DEVICE, "d", stuck, now=9)
     assert members.take_presence(MemberKind.DEVICE, "d", replace(stuck, problem="data_unfit"), now=9)
-    assert list(members.invited(MemberKind.DEVICE)) == []
+    assert list(members.present(MemberKind.DEVICE)) == []
     ((_, summary),) = members.devices()
     assert (summary.state, summary.presence.problem) == (MemberState.NOT_READY, "data_unfit")
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=10)
@@ -125,8 +125,8 @@ def test_only_ready_and_sleeping_members_are_invited() -> None:
     for state in MemberState:
         members.take_presence(MemberKind.DEVICE, str(state), Presence(state=state, session=1), now=0)
         members.take_presence(MemberKind.GATEWAY, str(state), Presence(state=state, session=1), now=0)
-    assert set(members.invited(MemberKind.DEVICE)) == {"ready", "sleeping"}
-    assert set(members.invited(MemberKind.GATEWAY)) == {"ready", "sleeping"}
+    assert set(members.present(MemberKind.DEVICE)) == {"ready", "sleeping"}
+    assert set(members.present(MemberKind.GATEWAY)) == {"ready", "sleeping"}
 
 
 @pytest.mark.parametrize("list_first", [False, True])
@@ -140,7 +140,7 @@ def test_member_with_a_revoked_certificate_is_neither_invited_nor_counted(list_f
     if not list_first:
         members.take_device_count("out", below(), now=0)
         assert members.revoke(frozenset({7})) == [(MemberKind.DEVICE, "out"), (MemberKind.GATEWAY, "out")]
-    assert list(members.invited(MemberKind.DEVICE)) == list(members.invited(MemberKind.GATEWAY)) == ["in"]
+    assert list(members.present(MemberKind.DEVICE)) == list(members.present(MemberKind.GATEWAY)) == ["in"]
     device_count = members.device_count("north", model_version=0, round=0, answered=0, expected=0)
     assert (device_count.devices, [name for name, _ in members.devices()]) == (1, ["in"])
     assert members.revoke(frozenset({7})) == []
@@ -151,7 +151,7 @@ def test_presence_without_a_serial_is_unaffected_by_revocation() -> None:
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
     assert members.revoke(frozenset({0, 7})) == []
     assert not members.take_presence(MemberKind.DEVICE, "d", ready(), now=1)
-    assert list(members.invited(MemberKind.DEVICE)) == ["d"]
+    assert list(members.present(MemberKind.DEVICE)) == ["d"]
 
 
 def test_revoked_member_can_rejoin_with_a_new_certificate() -> None:
@@ -162,7 +162,7 @@ def test_revoked_member_can_rejoin_with_a_new_certificate() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         members.take_presence(MemberKind.DEVICE, "d", lost(1, serial=7), now=2)
     assert caught.value.reason is RejectReason.REPLAYED
-    assert list(members.invited(MemberKind.DEVICE)) == ["d"]
+    assert list(members.present(MemberKind.DEVICE)) == ["d"]
 
 
 def test_will_with_an_old_serial_does_not_undo_a_certificate_renewal() -> None:
@@ -210,7 +210,7 @@ def test_revoked_members_are_never_invited_in_any_event_order(
     there = {name: said.state for name, said in last.items() if said.serial == 0 or said.serial not in revoked}
     assert dict(members.states(MemberKind.DEVICE)) == there
     awaited = {name for name, state in there.items() if state in (MemberState.READY, MemberState.SLEEPING)}
-    assert set(members.invited(MemberKind.DEVICE)) == awaited
+    assert set(members.present(MemberKind.DEVICE)) == awaited
 
 
 def test_more_members_than_the_limit_are_rejected() -> None:

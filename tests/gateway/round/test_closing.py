@@ -8,7 +8,7 @@ import pytest
 from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.round_events import PLAN
 
-from fleetfed.gateway.round.closing import SiteProgress, closes_at, stragglers_had_time, waits_for
+from fleetfed.gateway.round.closing import SiteProgress, closes_at, is_shown_as_awaited, stragglers_had_time
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
 from fleetfed.shared.wire.messages import Plan, Quorum, Training
 
@@ -80,7 +80,7 @@ def test_site_closes_at_the_time_that_its_situation_requires(situation: str) -> 
 def test_round_waits_for_a_device_that_is_away_only_if_it_is_needed_or_occasional(
     shortfall: int, also: set[str]
 ) -> None:
-    found = {kind for kind, record in RECORDS.items() if waits_for(record, shortfall=shortfall)}
+    found = {kind for kind, record in RECORDS.items() if is_shown_as_awaited(record, shortfall=shortfall)}
     assert found == {"awaited", "delayed", "reading", "occasional", *also}
 
 

@@ -27,7 +27,7 @@ def test_round_state_is_derived_from_the_saved_fields() -> None:
     assert record.state() is RoundState.COMMITTED
     record.reveal = SentMessage(name_of("reveal"), Digest(b""))
     assert record.state() is RoundState.REVEALED
-    record.answered = True
+    record.done = True
     assert record.state() is RoundState.CLOSED
 
 
