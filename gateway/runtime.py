@@ -161,6 +161,7 @@ class Gateway(Service):
             results=stored.results,
         )
         self._roster = RosterFile(state / "roster.bin", self.machine.members, now=self.clock())
+        self._timer = DeadlineTimer(self.machine.next_deadline, self.clock, partial(self._handle, TimerFired()))
         self.executor = InstructionExecutor(
             gateway=self.id,
             machine=self.machine,
@@ -177,6 +178,7 @@ class Gateway(Service):
             randomness=secrets.token_bytes,
             clock=self.clock,
             on_round_over=self._on_round_over,
+            on_handled=self._timer.update,
             chunk_below=self._below.config.chunk,
             chunk_above=self._above.config.chunk,
             tasks=1 + len(self.task_names),
@@ -223,7 +225,6 @@ class Gateway(Service):
             # Telemetry is only read by monitoring.
             on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
         )
-        self._timer = DeadlineTimer(self.machine.next_deadline, self.clock, partial(self.executor.handle, TimerFired()))
         if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin"):
             self._relay_revocations(revoked)
         if self.trust.bundle:
@@ -369,7 +370,7 @@ class Gateway(Service):
         )
 
     def _handle(self, event: ev.Event) -> None:
-        """Pass an event to the machine, count what monitoring needs, and update the timer."""
+        """Pass an event to the machine, and count what monitoring needs."""
         if isinstance(event, ev.PresenceArrived) and event.kind is MemberKind.DEVICE:
             members = self.machine.members
             before, contested = members.state(event.kind, event.member), members.contested(event.kind, event.member)
@@ -379,7 +380,6 @@ class Gateway(Service):
                 _log.error("two processes use the identity %s. Stop one, or issue a second identity", event.member)
         else:
             self.executor.handle(event)
-        self._timer.update()
 
     # --- Connections ---------------------------------------------------------------------------------------------
 

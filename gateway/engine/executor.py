@@ -71,6 +71,7 @@ class InstructionExecutor:
         randomness: returns the given number of unpredictable bytes.
         clock: unix milliseconds.
         on_round_over: called with the number of a round that is over.
+        on_handled: called after each event, since that may have moved the machine's next deadline.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class InstructionExecutor:
         randomness: Callable[[int], bytes],
         clock: Callable[[], int],
         on_round_over: Callable[[int], None],
+        on_handled: Callable[[], None],
         chunk_below: int = limits.CHUNK_DATA,
         chunk_above: int = limits.CHUNK_DATA,
         tasks: int = 1,
@@ -110,6 +112,7 @@ class InstructionExecutor:
         self._randomness = randomness
         self._clock = clock
         self._on_round_over = on_round_over
+        self._on_handled = on_handled
         self._sum: Summation | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._upload: Upload | None = None
@@ -120,6 +123,7 @@ class InstructionExecutor:
     def handle(self, event: ev.Event) -> None:
         """Pass an event to the machine, and execute its instructions."""
         self.execute(self._machine.handle(event, self._clock()))
+        self._on_handled()
 
     def execute(self, instructions: list[ev.Instruction]) -> None:
         """Execute instructions in order."""
@@ -142,7 +146,9 @@ class InstructionExecutor:
         if rnd.state in (RoundState.REVEALED, RoundState.CLOSED):
             return
         self._sum = rnd.rules.summation(stored.secrets)
-        self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
+        lengths = self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
+        for name, update in rnd.record.accepted.items():
+            rnd.record.accepted[name] = replace(update, length=lengths.get(update.message_id))
 
     def _publish_results(self, results: Results) -> None:
         full, short = self._sign_results(results), self._sign_results(results.for_devices())

@@ -440,10 +440,14 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 attendance.await_everyone()
 
     def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+        level = self.members.level
+        if record.gateways or record.children:
+            # After a restart, only the journal knows of the gateways below until their presence arrives.
+            level = max(level, 1)
         self.round = RoundMachine(
             record,
             ring,
-            replace(self.context, level=self.members.level),
+            replace(self.context, level=level),
             devices=self.members.present(MemberKind.DEVICE),
             gateways=self.members.present(MemberKind.GATEWAY),
             delayed=self.members.delayed(),
@@ -551,11 +555,13 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 told: list[ev.Instruction] = []
                 if kind is MemberKind.DEVICE and presence is not None:
                     told = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
-                if not news:
-                    return told
-                self._schedule_device_count(now)
-                self.listing.schedule(now)
                 state = self.members.state(kind, member)
+                # A restored round may still await a member that was revoked or removed, so it hears of those too.
+                if not news and state is not None:
+                    return told
+                if news:
+                    self._schedule_device_count(now)
+                    self.listing.schedule(now)
                 transfer = presence.transfer if presence else ""
                 changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
                 return [*told, *self._to_round(changed, now)]

@@ -225,12 +225,23 @@ class Summation(ABC):
         for header, body in updates:
             self.subtract(self.open(parse_header(header), body))
 
-    def rebuild(self, updates: Iterable[tuple[bytes, bytes]], reveals: Iterable[bytes]) -> None:
-        """Rebuild the sum from stored updates (headers and bodies) and reveals (whole messages)."""
-        for header, body in updates:
-            self.add(self.open(parse_header(header), body))
+    def rebuild(
+        self, updates: Iterable[tuple[bytes, bytes]], reveals: Iterable[bytes]
+    ) -> dict[MessageId, UpdateLength | None]:
+        """Rebuild the sum from stored updates (headers and bodies) and reveals (whole messages).
+
+        Returns:
+            The `length` of each update, which the journal does not store.
+        """
+        lengths = {}
+        for raw, body in updates:
+            header = parse_header(raw)
+            opened = self.open(header, body)
+            lengths[header.fields.message_id] = self.length(opened)
+            self.add(opened)
         for raw in reveals:
             self.merge(self.open_stored(raw)[1])
+        return lengths
 
     def open_stored(self, reveal: bytes) -> tuple[Reveal, PartialSum | None]:
         """Decode a stored reveal from below, as `ModeRules.open_reveal`."""

@@ -26,11 +26,11 @@ class SiteProgress:
         updates: how many of the devices' answers are updates. The others are declines.
         shortfall: further updates that a masked sum needs for its minimum cohort.
         awaited_gateways: gateways below whose proposals are awaited.
-        opened: when the round opened here.
+        opened: when the round opened here, or resumed after a restart.
         deadline: when it closes in any case (`site_deadline`).
         settled: until when presence may be incomplete after the gateway's start.
         last_start: when the last device first became ready, or can have reconnected after an outage.
-        last_answer: when the last device answered.
+        last_answer: when the last device answered; 0 if none has since `opened`.
         opened_empty: whether no member was ready or asleep when the round opened.
         must_close: whether the sum is full, or the tier above has closed the round.
     """
@@ -119,13 +119,21 @@ def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
         if allowed:
             return started + allowed
         # Without a training time, stragglers get twice as long as the others took.
-        return started + 2 * (site.last_answer - site.opened)
+        return started + 2 * _time_of_others(plan, site)
 
     # Below the quorum, the round gives up early only if no missing device has a known reason to be late.
     has_excuse = devices.delayed or devices.occasional
     if allowed and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
         return started + 2 * allowed
     return site.deadline
+
+
+def _time_of_others(plan: Plan, site: SiteProgress) -> int:
+    """Return the milliseconds that the devices with an answer have taken."""
+    if site.last_answer:
+        return site.last_answer - site.opened
+    # They all answered before a restart, and the journal has no times. So this is an upper bound.
+    return site.opened - plan.opened
 
 
 def _answer_time(plan: Plan) -> int:

@@ -82,7 +82,7 @@ class Disk:
                     assert stored.commit is not None
                     stored.reveal = SentMessage(name_of("reveal"), stored.commit.header)
                 case ev.StoreDone():
-                    stored.answered = True
+                    stored.done = True
                 case ev.MakeRejection(commit=rejected):
                     made = ev.RevealMade(plan=HASH, commit=rejected.header, message_id=name_of("rejection"), raw=b"")
                     self.perform(machine, machine.handle(made, T0))
@@ -102,7 +102,7 @@ class Disk:
             commit=self.record.commit,
             reveal=self.record.reveal,
             aborted=self.record.aborted,
-            answered=self.record.done,
+            done=self.record.done,
         )
         context = GatewayContext(gateway="g", direct=True, settled=0)
         machine = RoundMachine(record, FLEET.ring, context, devices=DEVICES, gateways=("g-1",), now=T0)

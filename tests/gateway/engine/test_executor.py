@@ -15,6 +15,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.gateway.round.results import SiteResults
+from fleetfed.gateway.round.retry import RETRY
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.aggregate.accumulator import Accumulator, decode_words, encode_words
 from fleetfed.shared.errors import RejectReason
@@ -121,6 +122,16 @@ async def test_update_counts_if_the_device_disconnects_right_after_sending(gatew
     await gateway.quiet()
     assert [gateway.receipts(name)[0].reason for name in DEVICES] == [None] * len(DEVICES)
     assert len(gateway.proposals()[0][1].headers) == len(DEVICES)
+
+
+async def test_reveal_that_takes_long_to_compute_still_sets_the_timer_for_its_retry(gateway: GatewayHarness) -> None:
+    site = await (await MaskedGatewayRound(gateway, 6).open()).answer()
+    gateway.commit(site.commit())
+    gateway.timer(10_000)
+    assert not gateway.reveals()
+    await gateway.quiet()
+    assert gateway.timer_due is not None
+    assert gateway.timer_due <= gateway.fleet.now + RETRY
 
 
 async def test_round_end_during_reveal_computation_does_not_crash_the_gateway(gateway: GatewayHarness) -> None:

@@ -546,3 +546,10 @@ def test_dp_round_outcomes_omit_data_dependent_decline_reasons(make: Make, reaso
     machine = make("a", "b", plan=changed_plan(PLAN, privacy=private))
     machine.handle(declined("a", reason), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.DECLINED, "" if reason in DATA_REASONS else reason)
+
+
+def test_restart_leaves_stragglers_their_time_if_the_plan_sets_none(make: Make) -> None:
+    before = make("a", "b", plan=FLEET.plan(1, quorum=0.5)[0])
+    before.handle(update("a"), T0 + 3_000)
+    after = RoundMachine(before.record, FLEET.ring, before.context, devices="ab", gateways=(), now=T0 + 4_000)
+    assert after.next_deadline() == T0 + 12_000

@@ -28,7 +28,7 @@ from fleetfed.gateway.machine.round_state import (
 )
 from fleetfed.gateway.machine.state_machine import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON, GatewayMachine, GatewayState
 from fleetfed.gateway.members.roll_call import ROLL_CALL
-from fleetfed.gateway.round.saved_round import RoundState
+from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.gateway.storage.journal import Journal, round_rows
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
@@ -523,6 +523,22 @@ def test_after_a_power_cut_the_round_waits_for_devices_that_start_more_slowly(tm
     restored = after.restore(record, before.round.ring, T0 + 1_000)
     assert restored.devices.expected() == {"d-1", "d-2"}
     assert restored.next_deadline() == record.plan.deadline
+
+
+def test_restored_round_outlasts_the_gateways_below_before_their_presence_arrives() -> None:
+    machine, event = gateway(), plan_event(1, tiers=2)
+    record = SavedRound(plan=event.plan, hash=event.hash, gateways=frozenset({"below"}))
+    machine.restore(record, FLEET.ring, event.plan.deadline)
+    assert "MakeProposal" not in kinds(machine.handle(TimerFired(), event.plan.deadline + 1))
+
+
+def test_restored_round_stops_waiting_for_a_device_that_was_revoked_meanwhile() -> None:
+    machine, event = gateway(), plan_event(1)
+    machine.handle(ev.RevocationsChanged(serials=frozenset({7})), T0)
+    restored = machine.restore(SavedRound(plan=event.plan, hash=event.hash, devices=frozenset("ab")), FLEET.ring, T0)
+    retained = Presence(state=MemberState.READY, session=1, serial=7)
+    machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member="b", presence=retained), T0)
+    assert restored.awaited == {"a"}
 
 
 def test_device_count_is_not_scheduled_while_upstream_is_disconnected() -> None:

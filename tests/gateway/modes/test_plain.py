@@ -156,3 +156,20 @@ async def test_outlier_detection_ignores_batch_norm_statistics(gateway: GatewayH
     _, hash, _ = await site(gateway, matrix, quantization=quantization)
     assert not gateway.proposals()[-1][1].outliers
     assert np.array_equal(await revealed(gateway, hash), matrix.sum(axis=0, dtype=np.int64))
+
+
+async def test_outlier_that_arrived_before_a_restart_is_still_left_out(gateway: GatewayHarness) -> None:
+    matrix = honest(9)
+    matrix[3] = 127
+    names = [f"d-{number:02d}" for number in range(9)]
+    gateway.present(*names, "straggler")
+    plan, hash = gateway.open_round()
+    for name, row in zip(names, matrix, strict=True):
+        gateway.update(name, gateway.fleet.update(name, plan, hash, body=gateway.fleet.body(row)))
+    await gateway.quiet()
+    assert not gateway.proposals()
+    await gateway.crash()
+    await gateway.start()
+    gateway.timer(120_000)
+    await gateway.quiet()
+    assert list(gateway.proposals()[-1][1].outliers) == ["d-03"]

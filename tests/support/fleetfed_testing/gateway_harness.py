@@ -78,6 +78,7 @@ class GatewayHarness:
         self.upstream = SiteTopics(fleet.name, upstream)
         self.budget = 1 << 20
         self.settled = 0
+        self.timer_due: int | None = None
         self.context = GatewayContext(gateway=name, direct=upstream == "_")
         self.make_journal: Callable[[Path], Journal] = Journal
         self.randomness: Callable[[int], bytes] = secrets.token_bytes
@@ -118,6 +119,7 @@ class GatewayHarness:
             randomness=self.randomness,
             clock=lambda: fleet.now,
             on_round_over=lambda number: self.receiver.round_over(),
+            on_handled=self._set_timer,
         )
         self.relay = Relay(
             self.state / "relay",
@@ -179,6 +181,9 @@ class GatewayHarness:
             if self.writer.idle and self.worker.idle and all(task.done() for task in self.executor._tasks):
                 return
             await asyncio.sleep(0.001)
+
+    def _set_timer(self) -> None:
+        self.timer_due = self.machine.next_deadline()
 
     async def _ask(self, need: Any) -> None:
         raise AssertionError("nothing is to be asked for")
