@@ -74,18 +74,21 @@ class Anchor:
         Raises:
             ConfigError: The offer is from somebody else.
         """
-        roots, successors = list(self.roots), []
+        roots = list(self.roots)
+        successors = []
         # An older invitation has metadata that the latest root no longer verifies. It then proves nothing new.
         with suppress(RemoteProtocolError):
             trusted = TrustSet(roots[-1].encode())
             trusted.load(offer.bundle)
             chain = [each.decode(errors="replace") for each in roots_of(offer.bundle)]
             # Only the versions after the pinned one have been verified.
-            roots += chain[json.loads(roots[-1])["signed"]["version"] :]
+            pinned_version = json.loads(roots[-1])["signed"]["version"]
+            roots += chain[pinned_version:]
             # Expired metadata may list an authority that the owners have removed since.
             if trusted.trust is not None and trusted.trust.expiries["targets"] > unix_ms():
                 successors = [each.public_key.hex() for each in trusted.trust.authorities if each.roles == set(Role)]
-        authority, former = offer.authority.hex(), self.former
+        authority = offer.authority.hex()
+        former = self.former
         if authority != self.authority:
             if authority in former or authority not in successors:
                 raise rejected(

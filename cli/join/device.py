@@ -52,8 +52,11 @@ class DeviceJoin:
         options: argparse.Namespace,
         anchors: Sequence[Anchor],
     ) -> None:
-        self._service, self._settings, self._invitation = service, settings, invitation
-        self._options, self._anchors = options, anchors
+        self._service = service
+        self._settings = settings
+        self._invitation = invitation
+        self._options = options
+        self._anchors = anchors
         self._board = options.hardware or hardware_name(service.directory)
         self._token = pin(invitation.token.encode()).hex()
 
@@ -88,13 +91,17 @@ class DeviceJoin:
 
     def _print_name(self) -> None:
         name = EnrollmentConfig.load(self._settings.identity).name
-        line = f"Operators see this device as {name}." if name else "This device's name is withheld from operators."
+        if name:
+            line = f"Operators see this device as {name}."
+        else:
+            line = "This device's name is withheld from operators."
         console.print_lines(line, file=sys.stderr)
 
     def _is_other_board(self, record: JoinRecord) -> bool:
         # A name that was given with --hardware cannot be detected again.
-        is_comparable = self._options.hardware or not EnrollmentConfig.load(self._settings.identity).hardware
-        return bool(is_comparable) and record.hardware != self._board
+        if not self._options.hardware and EnrollmentConfig.load(self._settings.identity).hardware:
+            return False
+        return record.hardware != self._board
 
     def _enroll(self) -> bool:
         """Return whether the identity is complete."""
@@ -162,9 +169,11 @@ def restore_public_files(settings: DeviceConfig, record: JoinRecord) -> list[str
         return []
     names = ["trust/root.json", "tls/ca.pem", "tls/cert.pem"]
     url = EnrollmentConfig.load(identity).url
+    if not url:
+        return []
     if settings.broker.host == UNASSIGNED_HOST:
         names.append(ASSIGNMENT_FILE)
-    lost = repair.damaged_files(identity, names) if url else []
+    lost = repair.damaged_files(identity, names)
     if "trust/root.json" in lost:
         write_atomic(identity / "trust/root.json", record.anchor.roots[-1].encode())
     if "tls/ca.pem" in lost:
@@ -190,7 +199,8 @@ def _accept_file(device: InvitedDevice, path: Path) -> None:
 
 def _retry(attempt: Callable[[], None], seconds: float) -> None:
     """Repeat a request while the hub is starting, or limits the rate of many boards behind one address."""
-    deadline, reported = time.monotonic() + seconds, ""
+    deadline = time.monotonic() + seconds
+    reported = ""
     while True:
         try:
             return attempt()

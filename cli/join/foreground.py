@@ -18,7 +18,8 @@ def run(services: Sequence[LocalService]) -> int:
     children: list[subprocess.Popen[bytes]] = []
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        children.extend(map(subprocess.Popen, commands))
+        for command in commands:
+            children.append(subprocess.Popen(command))
         while True:
             # As a container's first process, this one also inherits orphans.
             pid, status = os.wait()

@@ -61,7 +61,9 @@ class Installation:
         declared: Table | None,
         changes: Table,
     ) -> None:
-        self.service, self._invitation, self._options = service, invitation, options
+        self.service = service
+        self._invitation = invitation
+        self._options = options
         self._record = joined.get(service)
         self._settings = SettingsFile(service)
         self._anchors = [record.anchor for each, record in joined.items() if each != service]
@@ -76,9 +78,12 @@ class Installation:
             self._plan_files(invitation)
 
         earlier = self._record.settings if self._record else ""
-        self._invited = _DEVICE_SETTINGS if options.dir else _DEVICE_SETTINGS + _READERS
         if self._next_record is not None:
             self._invited = self._next_record.settings
+        elif options.dir:
+            self._invited = _DEVICE_SETTINGS
+        else:
+            self._invited = _DEVICE_SETTINGS + _READERS
         self.table = self._settings.combine(
             invited=tomllib.loads(self._invited),
             earlier=tomllib.loads(earlier or self._invited),
@@ -90,7 +95,7 @@ class Installation:
     def _plan_files(self, invitation: Invitation) -> None:
         """Decide whether the invitation installs a new identity, repairs the current one, or is outdated."""
         record = self._record
-        files = next((each for each in invitation.services if each.service == self.service.name), None)
+        files = _files_for(self.service, invitation)
         has_lost_record = record is None and self._settings.current is not None
         if has_lost_record and not self._has_identity(files):
             raise ConfigError(
@@ -117,7 +122,8 @@ class Installation:
                 self._files = files
                 return
 
-        self._files, self._is_new = files, not has_lost_record
+        self._files = files
+        self._is_new = not has_lost_record
         if self._is_new:
             check_date(invitation)
         self._next_record = JoinRecord(
@@ -151,7 +157,8 @@ class Installation:
             ConfigError: The hub rejects the invitation, or the installation is damaged beyond repair.
             NotReachedError: The hub did not answer in time.
         """
-        service, record = self.service, self._next_record
+        service = self.service
+        record = self._next_record
         for module in _NEEDED.get(service.name, ()):
             importlib.import_module(module)
         restored = []
@@ -184,11 +191,12 @@ class Installation:
         if self._record is not None and record != self._record:
             # This comes last, because a repeated command applies only the settings that differ from the record's.
             service.save_record(record)
-        return bool(restored) or (record, self.table) != (self._record, self._settings.current)
+        return bool(restored) or record != self._record or self.table != self._settings.current
 
     def _write_files(self) -> list[str]:
         """Write a new identity, or repair the current one; return the names of the restored files."""
-        directory, restored = self.service.directory, []
+        directory = self.service.directory
+        restored = []
         files = self._files.files if self._files else {}
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if self._is_new:
@@ -232,7 +240,8 @@ class Installation:
 
     def _check_intact(self) -> None:
         """Raise `ConfigError` if a file of the identity is missing or corrupt."""
-        name, identity = self.service.name, self._config.identity
+        name = self.service.name
+        identity = self._config.identity
         # A device's identity has the same files as a gateway's.
         required = required_files("gateway" if name == "device" else name)
         names = [each.removeprefix("identity/") for each in required]
@@ -246,6 +255,13 @@ class Installation:
         else:
             remedy = "Join again with this machine's latest invitation, or with a new one from `fleetfed invite`"
         raise ConfigError(f"{identity / str(damaged[0])} is missing or corrupt. {remedy}")
+
+
+def _files_for(service: LocalService, invitation: Invitation) -> ServiceFiles | None:
+    for files in invitation.services:
+        if files.service == service.name:
+            return files
+    return None
 
 
 def _check_fleet(invitation: Invitation, joined: Mapping[LocalService, JoinRecord]) -> None:

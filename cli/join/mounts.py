@@ -27,14 +27,17 @@ def readable_paths(service: LocalService, settings: Table) -> list[Path]:
     needed = {Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]}
     for path in _data_paths(service, settings):
         target = _resolve(service, path)
-        # A file that is mounted alone keeps its old content when it is replaced.
-        needed.add(path if target is not None and os.path.isdir(target) else path.parent)
+        if target is not None and os.path.isdir(target):
+            needed.add(path)
+        else:
+            # A file that is mounted alone keeps its old content when it is replaced.
+            needed.add(path.parent)
 
     hidden = set()
     for directory in needed:
         target = _resolve(service, directory)
         if target is not None:
-            hidden |= {each for each in (directory, target) if any(map(each.is_relative_to, _HIDDEN))}
+            hidden |= {each for each in (directory, target) if _is_hidden(each)}
     for each in hidden:
         is_private = os.path.exists(each) and not each.stat().st_mode & stat.S_IXOTH
         if str(each) in _HIDDEN or is_private:
@@ -74,6 +77,10 @@ def _data_paths(service: LocalService, settings: Table) -> list[Path]:
             if source:
                 paths.append(_normalized(service.directory / source))
     return paths
+
+
+def _is_hidden(path: Path) -> bool:
+    return any(path.is_relative_to(each) for each in _HIDDEN)
 
 
 def _normalized(path: Path) -> Path:

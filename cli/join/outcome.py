@@ -51,3 +51,8 @@ class Outcome:
     def failure(self) -> str:
         """Why `fleetfed join` fails. It accepts problems that can pass unattended, such as data that arrives later."""
         return self.problem_of(Check.CONNECTION, *SELF_CONTAINED)
+
+    @property
+    def warning(self) -> str:
+        """What to tell the person at the machine, although it does not make `fleetfed join` fail."""
+        return self.problem_of(Check.DATA) or self.note

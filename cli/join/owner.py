@@ -61,7 +61,8 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0,
         os.waitpid(child, 0)
     if kind == "result":
         return value
-    raise _ERRORS.get(str(kind), StorageError)(str(value))
+    error_type = _ERRORS.get(str(kind), StorageError)
+    raise error_type(str(value))
 
 
 def _serve(owner: os.stat_result, work: Callable[[], Any], writer: int) -> NoReturn:
@@ -102,9 +103,11 @@ def _become(owner: os.stat_result) -> None:
 
 def _receive(reader: int, seconds: float) -> bytes:
     """Return what the child writes; nothing if that is too late or too long."""
-    deadline, data = time.monotonic() + seconds, b""
+    deadline = time.monotonic() + seconds
+    data = b""
     while len(data) <= _MAX_RESULT:
-        readable, _, _ = select.select([reader], [], [], min(3600.0, max(0.0, deadline - time.monotonic())))
+        remaining = max(0.0, deadline - time.monotonic())
+        readable, _, _ = select.select([reader], [], [], min(3600.0, remaining))
         if not readable:
             if time.monotonic() >= deadline:
                 break

@@ -90,6 +90,8 @@ def _is_valid(path: Path, data: bytes) -> bool:
         # The inventory of a broker that serves no site is empty.
         return bool(tomllib.loads(data.decode("utf-8-sig"))) or path.name.startswith("inventory-")
     elif path.suffix in (".pem", ".crt"):
-        blocks = [base64.b64decode(b"".join(each.split()), validate=True) for each in _PEM.findall(data)]
-        return 0 < len(blocks) == data.count(b"-----BEGIN")
+        blocks = _PEM.findall(data)
+        for block in blocks:
+            base64.b64decode(b"".join(block.split()), validate=True)
+        return bool(blocks) and len(blocks) == data.count(b"-----BEGIN")
     return bool(data)

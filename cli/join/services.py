@@ -213,7 +213,9 @@ class LocalService:
 
     def waits_for(self) -> str:
         """Return why a healthy device takes no part in rounds, such as missing data; empty if it does."""
-        return self._find_in_statuses(lambda status: str(status.get("not_ready", ""))) if self.name == "device" else ""
+        if self.name != "device":
+            return ""
+        return self._find_in_statuses(lambda status: str(status.get("not_ready", "")))
 
     def _find_in_statuses(self, find: Callable[[dict[str, Any]], str]) -> str:
         """Return the first text that ``find`` returns for the status of a task. A missing status is empty."""
@@ -221,7 +223,9 @@ class LocalService:
         def search() -> str:
             for task, state in self._state_directories().items():
                 path = state / "status.json"
-                if text := find(health.read(path) if path.is_file() else {}):
+                status = health.read(path) if path.is_file() else {}
+                text = find(status)
+                if text:
                     return f"task {task}: {text}" if task else text
             return ""
 
@@ -241,7 +245,9 @@ def _write(path: Path, data: bytes, *, keep_group: bool = False) -> None:
     """Replace a private file. With ``keep_group``, the group that could read the old file can read the new one."""
 
     def write() -> None:
-        old = path.stat() if keep_group and path.exists() else None
+        old = None
+        if keep_group and path.exists():
+            old = path.stat()
         write_atomic(path, data, mode=0o600)
         if old is not None:
             os.chown(path, -1, old.st_gid)

@@ -118,7 +118,7 @@ def enable_boot(*, replace: bool) -> None:
         message = f"warning: root runs {sys.prefix} at each boot, but another account can change it. Install in /opt."
         console.print_lines(message, file=sys.stderr)
     text = render_boot(boot_program()).encode()
-    if not path.exists() or path.read_bytes() != text:
+    if not _holds(path, text):
         write_atomic(path, text)
     _run("systemctl", "enable", path.name)
 
@@ -139,7 +139,8 @@ def hand_over(service: LocalService) -> bool:
     Raises:
         CommandFailedError: A system command failed.
     """
-    name, directory = service.account, service.directory
+    name = service.account
+    directory = service.directory
     # A service cannot give its directory back to root, so it has never had access to one that root owns.
     if not directory.lstat().st_uid:
         _run("chown", "-R", "-h", "-P", f"{name}:", str(directory))
@@ -168,7 +169,8 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     Raises:
         CommandFailedError: A system command failed.
     """
-    name, record = service.account, service.record()
+    name = service.account
+    record = service.record()
     if service.name == "device":
         _link_releases(service.directory / settings["state"])
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
@@ -177,7 +179,7 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     text = render_unit(service, settings, tpm=bool(record and record.tpm))
     text += f"# Identity and settings: {unit_word(digest)}\n"
     path = _UNITS / f"{name}.service"
-    changed = restart or not path.exists() or path.read_bytes() != text.encode()
+    changed = restart or not _holds(path, text.encode())
     if changed and path.exists():
         _run("systemctl", "stop", name)
     start_unit(name, text)
@@ -188,11 +190,15 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
 def start_unit(name: str, text: str) -> None:
     """Write a unit unless it is up to date, and start it without waiting."""
     path = _UNITS / f"{name}.service"
-    if not path.exists() or path.read_bytes() != text.encode():
+    if not _holds(path, text.encode()):
         write_atomic(path, text.encode())
     # The owner may also have changed a drop-in.
     _run("systemctl", "daemon-reload")
     _run("systemctl", "start", "--no-block", name)
+
+
+def _holds(path: Path, data: bytes) -> bool:
+    return path.exists() and path.read_bytes() == data
 
 
 def _link_releases(state: Path) -> None:
@@ -204,8 +210,9 @@ def _link_releases(state: Path) -> None:
 
 def wait(service: LocalService, seconds: float) -> Outcome:
     """Wait until a service is connected or has exited, and check it."""
-    name, deadline = service.account, time.monotonic() + seconds
-    since = math.inf
+    name = service.account
+    deadline = time.monotonic() + seconds
+    connected_since = math.inf
     while True:
         unit = _show(name, "ActiveState", "SubState", "MainPID")
         # The service chooses this text, so it must not be parsed together with systemd's own values.
@@ -219,8 +226,12 @@ def wait(service: LocalService, seconds: float) -> Outcome:
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and said != "not connected"
         now = time.monotonic()
-        since = min(since, now) if is_connected else math.inf
-        if now >= min(deadline, since + (_SETTLE if problem else _STEADY)):
+        if is_connected:
+            connected_since = min(connected_since, now)
+        else:
+            connected_since = math.inf
+        required_seconds = _SETTLE if problem else _STEADY
+        if now >= min(deadline, connected_since + required_seconds):
             if is_connected:
                 return Outcome({Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem})
             problem = f"{problem or 'it is still starting'}. It keeps trying; see `sudo fleetfed join --check`"
@@ -247,7 +258,8 @@ def unit_text(service: LocalService, settings: Table) -> str:
     """Return the unit that this release gives a service, followed by its drop-ins. Only root can write those."""
     record = service.record()
     parts = [render_unit(service, settings, tpm=bool(record and record.tpm))]
-    for path in shlex.split(_show(service.account, "DropInPaths").get("DropInPaths", "")):
+    drop_ins = _show(service.account, "DropInPaths").get("DropInPaths", "")
+    for path in shlex.split(drop_ins):
         with suppress(FileNotFoundError):
             parts.append(Path(path).read_text())
     return "\n\n".join(parts)

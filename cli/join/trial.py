@@ -59,7 +59,8 @@ def run_in_sandbox(
 ) -> Completed:
     """Run a command as the service's unit would. Without ``read_errors``, its standard error goes to the journal."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-", dir="/run") as directory:
-        output, errors = Path(directory, "output"), Path(directory, "errors")
+        output = Path(directory, "output")
+        errors = Path(directory, "errors")
         unit = systemd.unit_text(service, settings)
         text = render_trial(service, unit, command, output=output, seconds=SECONDS)
         if read_errors:
@@ -128,7 +129,9 @@ def _parse(output: bytes, ending: str) -> Outcome:
     try:
         for task, found in json.loads(output).items():
             prefix = "" if task == DEFAULT else f"{task}/"
-            checks |= {f"{prefix}{check}": str(found[check]) for check in _CHECKS if check in found}
+            for check in _CHECKS:
+                if check in found:
+                    checks[f"{prefix}{check}"] = str(found[check])
             if Check.TRAINING not in found and not any(found.values()):
                 note = "there is no model yet, so no training step was tried"
     except (ValueError, TypeError, AttributeError, RecursionError):

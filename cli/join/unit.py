@@ -141,8 +141,12 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
         ConfigError: A path is unsafe, or the service's account could not read the software or the data.
     """
     own = list(_OWN[service.name])
-    own += _TPM if tpm else ["PrivateDevices=yes"]
-    if any("sensors" in task.get("data", {}) for task in (settings, *settings.get("tasks", {}).values())):
+    if tpm:
+        own.extend(_TPM)
+    else:
+        own.append("PrivateDevices=yes")
+    tasks = [settings, *settings.get("tasks", {}).values()]
+    if any("sensors" in task.get("data", {}) for task in tasks):
         # The sensor process lowers its own priority.
         own.append("SystemCallFilter=setpriority")
     for path in mounts.readable_paths(service, settings):

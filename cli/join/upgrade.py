@@ -63,32 +63,50 @@ def _compare(
     """Return the new release's outcomes, and the checks in which it is worse. If there are any, the old one runs."""
     outcomes = start_new()
     failed = _failed(outcomes, before)
-    # A machine without a connection is out of reach. So an outage before the switch is no excuse for that.
-    if all(before.get(key) and key[1] != Check.CONNECTION for key in failed):
+    if all(_is_excused(key, before) for key in failed):
         return outcomes, {}
 
     # An outage may have begun since the first look.
     after = _problems(start_old(True)) or before
-    passed = {key for key, problem in after.items() if not problem}
-    # The new release may have damaged something that the old one needs too.
-    passed |= {key for key, problem in before.items() if not problem and _is_self_contained(key)}
-    if not after:
-        # Nothing shows that the old release is as bad.
-        passed |= set(filter(_is_self_contained, failed))
-    worse = {key: problem for key, problem in failed.items() if key in passed}
+    required = _required_checks(before, after, failed)
+    worse = {key: problem for key, problem in failed.items() if key in required}
     if any(map(_is_self_contained, worse)):
         return outcomes, worse
 
     # An outage may also have ended, so the new release gets a second chance.
     outcomes = start_new()
-    worse = {key: problem for key, problem in _failed(outcomes, before).items() if key in passed}
+    worse = {key: problem for key, problem in _failed(outcomes, before).items() if key in required}
     if worse:
         start_old(False)
     return outcomes, worse
 
 
+def _is_excused(key: tuple[str, str], before: _Problems) -> bool:
+    """Return whether the new release may fail a check, because the old one failed it too."""
+    _, check = key
+    # A machine without a connection is out of reach. So an outage before the switch is no excuse for that.
+    return check != Check.CONNECTION and bool(before.get(key))
+
+
+def _required_checks(before: _Problems, after: _Problems, failed: _Problems) -> set[tuple[str, str]]:
+    """Return the checks that the new release must pass, from the old one's results before and after the switch."""
+    required = {key for key, problem in after.items() if not problem}
+    # The new release may have damaged something that the old one needs too.
+    for key, problem in before.items():
+        if not problem and _is_self_contained(key):
+            required.add(key)
+    if not after:
+        # Nothing shows that the old release is as bad.
+        required.update(key for key in failed if _is_self_contained(key))
+    return required
+
+
 def _problems(outcomes: Outcomes) -> _Problems:
-    return {(name, check): problem for name, each in outcomes.items() for check, problem in each.checks.items()}
+    problems = {}
+    for service, outcome in outcomes.items():
+        for check, problem in outcome.checks.items():
+            problems[service, check] = problem
+    return problems
 
 
 def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
@@ -105,7 +123,9 @@ def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
 
 
 def _is_self_contained(key: tuple[str, str]) -> bool:
-    return key[1].rpartition("/")[2] in SELF_CONTAINED
+    _, name = key
+    _, _, check = name.rpartition("/")
+    return check in SELF_CONTAINED
 
 
 def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:
@@ -119,7 +139,8 @@ def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:
         said = str(error)
     else:
         try:
-            return {row["service"]: Outcome(row["checks"]) for row in json.loads(done.stdout)["services"]}
+            rows = json.loads(done.stdout)["services"]
+            return {row["service"]: Outcome(row["checks"]) for row in rows}
         except (ValueError, KeyError, TypeError):
             said = (done.stdout + done.stderr).strip()[-500:]
     console.print_lines(f"warning: the old release could not start the services: {said}", file=sys.stderr)
