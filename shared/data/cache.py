@@ -35,8 +35,11 @@ class Cache:
     """
 
     def __init__(self, root: Path | None, use: str) -> None:
-        self._root, self._use = root, use
-        self._unused = {path.name for path in root.glob(f"*.{use}")} if root else set()
+        self._root = root
+        self._use = use
+        self._unused: set[str] = set()
+        if root is not None:
+            self._unused = {path.name for path in root.glob(f"*.{use}")}
 
     def get(self, file: object, form: object, decode: Callable[[], dict[str, Array]]) -> dict[str, Array]:
         """Return the arrays of a file in a form; call ``decode`` unless they are stored."""
@@ -64,11 +67,18 @@ class Cache:
 
 def delete_orphans(root: Path, files: Iterable[object]) -> None:
     """Delete the entries of all but these files. A listing that fails keeps only what it has found."""
-    if names := [path.name for path in root.glob("*")]:
-        gone = {name.partition(".")[0] for name in names}
-        with suppress(OSError):
-            gone.difference_update(map(key_of, files))
-        _delete(root, (name for name in names if name.partition(".")[0] in gone))
+    names = [path.name for path in root.glob("*")]
+    if not names:
+        return
+    gone = {_file_key(name) for name in names}
+    with suppress(OSError):
+        for file in files:
+            gone.discard(key_of(file))
+    _delete(root, (name for name in names if _file_key(name) in gone))
+
+
+def _file_key(entry_name: str) -> str:
+    return entry_name.partition(".")[0]
 
 
 def _delete(root: Path, names: Iterable[str]) -> None:

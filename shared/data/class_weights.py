@@ -34,7 +34,10 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
         return None
     output = card.output
     if output.task is not Task.CLASSIFICATION or output.steps != output.target_shape:
-        found = "a loss that combines many labels" if output.task is Task.CLASSIFICATION else f"the task {output.task}"
+        if output.task is Task.CLASSIFICATION:
+            found = "a loss that combines many labels"
+        else:
+            found = f"the task {output.task}"
         raise ConfigError(
             f"training.class_weight needs one class for each value of the loss, but model {card.name} has {found}. "
             "Remove the setting, or put sample weights into the data"
@@ -44,7 +47,8 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
         targets = Targets(card, output)
         for label, weight in setting.items():
             try:
-                weights[int(targets.number(label, remedy="correct it, or remove its weight"))] = weight
+                number = targets.number(label, remedy="correct it, or remove its weight")
+                weights[int(number)] = weight
             except ValueError as error:
                 raise ConfigError(f"training.class_weight: {error}") from error
     elif data is not None:
@@ -67,7 +71,8 @@ def weighted(card: ModelCard, y: Array, w: Array | None, by_class: NDArray[np.fl
     if by_class is None:
         return w
     main = card.output
-    parts = {each.name: weights_of(each, w, len(y)) for each in (main, *weight_feeds(card.outputs).values())}
+    outputs = (main, *weight_feeds(card.outputs).values())
+    parts = {each.name: weights_of(each, w, len(y)) for each in outputs}
     # An ignored label may be any number, and its weight has no effect.
     parts[main.name] *= by_class.take(part_of(y, main.name), mode="clip")
     return join(parts) if len(parts) > 1 else parts[main.name]

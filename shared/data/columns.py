@@ -23,10 +23,13 @@ def in_model_order(names: Sequence[str], card: ModelCard | None, where: str, *, 
         DataError: a column is missing, or is there twice.
     """
     wanted = card.inputs[0].columns if card and card.inputs else ()
-    found, keys = [name.casefold() for name in names], [name.casefold() for name in wanted]
-    if not wanted or found == keys or (processed and sorted(found) != sorted(keys)):
+    found = [name.casefold() for name in names]
+    keys = [name.casefold() for name in wanted]
+    is_derived = processed and sorted(found) != sorted(keys)
+    if not wanted or found == keys or is_derived:
         return list(range(len(names)))
-    if wrong := [name for name, key in zip(wanted, keys, strict=True) if found.count(key) != 1]:
+    wrong = [name for name in wanted if found.count(name.casefold()) != 1]
+    if wrong:
         raise DataError(
             DataProblem.UNFIT,
             f"{where}: required columns are missing or duplicated: {first_names(wrong)}. The columns are "
@@ -44,7 +47,10 @@ def with_columns(card: ModelCard, names: Sequence[str]) -> ModelCard:
 
 def note_unnamed(names: Sequence[str], card: ModelCard | None) -> tuple[str, ...]:
     """Return a note if the order of these columns cannot be checked; numbered ones (p0, p1, …) have an order."""
-    if card is None or with_columns(card, names) is card or len({name.rstrip("0123456789") for name in names}) < 2:
+    if card is None or with_columns(card, names) is card:
+        return ()
+    stems = {name.rstrip("0123456789") for name in names}
+    if len(stems) < 2:
         return ()
     return (
         f"the model does not name its columns, so they are used in the table's order: {first_names(names)}. Keep this "

@@ -70,9 +70,14 @@ class Dataset:
         w: Array | None = None,
         origins: Fingerprints | None = None,
     ) -> None:
-        self.all_inputs = x if isinstance(x, Mapping) else {name: x[name] for name in x.dtype.names or ()} or {"x": x}
-        self.all_targets, self.all_weights, self.all_origins = y, w, origins
-        self.scales, self.names, self.notes, self.columns = scales, names, notes, columns
+        self.all_inputs = _by_name(x)
+        self.all_targets = y
+        self.all_weights = w
+        self.all_origins = origins
+        self.scales = scales
+        self.names = names
+        self.notes = notes
+        self.columns = columns
         self._target_dtype = y.dtype if target_dtype is None else target_dtype
         self._rows: Indices | None = None
         self.statistics: list[OwnStatistics] = []
@@ -111,14 +116,18 @@ class Dataset:
             card: a card with `Scaling.DEVICE`.
             sizes: the number of consecutive examples of each machine.
         """
-        (x,), (scale,) = self.all_inputs.values(), self.scales
-        ends, statistics, plausible = np.cumsum(sizes), [], []
+        (x,) = self.all_inputs.values()
+        (scale,) = self.scales
+        ends = np.cumsum(sizes)
+        statistics = []
+        plausible = []
         for part in np.split(x, ends[:-1]):
             own = own_statistics.measure(part, card.series)
             plausible.append(own_statistics.find_plausible(part, own))
             statistics.append(OwnStatistics(own.mean * np.float32(scale), own.std * np.float32(scale)))
         kept = self.take(np.flatnonzero(np.concatenate(plausible)))
-        kept.statistics, kept._machine_ends = statistics, ends
+        kept.statistics = statistics
+        kept._machine_ends = ends
         if absurd := len(self) - len(kept):
             kept.notes += (f"skipped {absurd} of {len(self)} examples with a value far from all others",)
         return kept
@@ -132,7 +141,9 @@ class Dataset:
         if self.all_weights is None:
             return None
         rows = slice(None) if indices is None else indices
-        return self.all_weights[rows if self._rows is None else self._rows[rows]]
+        if self._rows is not None:
+            rows = self._rows[rows]
+        return self.all_weights[rows]
 
     def take(self, indices: Indices) -> Dataset:
         """Return the subset of the chosen examples."""
@@ -147,30 +158,47 @@ class Dataset:
             w=self.all_weights,
             origins=self.all_origins,
         )
-        subset.statistics, subset._machine_ends = self.statistics, self._machine_ends
+        subset.statistics = self.statistics
+        subset._machine_ends = self._machine_ends
         subset._rows = indices.astype(np.int32) if self._rows is None else self._rows[indices]
         return subset
 
     def fingerprints(self) -> Fingerprints:
         """Return a number for each example that depends on its input values alone, whatever their dtype."""
-        whole = fingerprints.combine(
-            fingerprints.of_rows(block.astype(np.float32, copy=False) for block in blocks(part))
-            for part in self.all_inputs.values()
-        )
+        whole = fingerprints.combine(_value_fingerprints(part) for part in self.all_inputs.values())
         return whole if self._rows is None else whole[self._rows]
 
     def _inputs(self, rows: Indices | slice, convert: Callable[[Array, float], Array]) -> Array:
-        inputs = zip(self.all_inputs.items(), self.scales, strict=True)
-        parts = {name: convert(part[rows], scale) for (name, part), scale in inputs}
-        return join(parts) if len(parts) > 1 else next(iter(parts.values()))
+        parts = {}
+        for (name, part), scale in zip(self.all_inputs.items(), self.scales, strict=True):
+            parts[name] = convert(part[rows], scale)
+        if len(parts) > 1:
+            return join(parts)
+        (only,) = parts.values()
+        return only
 
     def _targets(self, rows: Indices | slice) -> Array:
         return self.all_targets[rows].astype(self._target_dtype, copy=False)
 
 
+def _by_name(x: Array | Mapping[str, Array]) -> Mapping[str, Array]:
+    if isinstance(x, Mapping):
+        return x
+    if x.dtype.names:
+        return {name: x[name] for name in x.dtype.names}
+    return {"x": x}
+
+
+def _value_fingerprints(x: Array) -> Fingerprints:
+    return fingerprints.of_rows(block.astype(np.float32, copy=False) for block in blocks(x))
+
+
 def _unscaled(x: Array, scale: float) -> Array:
-    dtype = np.int32 if not scale else np.float32 if x.dtype.kind == "f" else x.dtype.newbyteorder("=")
-    return x.astype(dtype, copy=False)
+    if not scale:
+        return x.astype(np.int32, copy=False)
+    if x.dtype.kind == "f":
+        return x.astype(np.float32, copy=False)
+    return x.astype(x.dtype.newbyteorder("="), copy=False)
 
 
 def _scaled(x: Array, scale: float) -> Array:
@@ -230,7 +258,9 @@ def of_machines(machines: Sequence[readings.MachineExamples], card: ModelCard) -
     x = np.concatenate([each.x for each in machines])
     y = np.concatenate([each.y for each in machines])
     whole = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
-    return whole.standardized(card, [len(each.x) for each in machines]) if card.scales_on_device else whole
+    if card.scales_on_device:
+        return whole.standardized(card, [len(each.x) for each in machines])
+    return whole
 
 
 def _load_examples(config: DataConfig, card: ModelCard | None, arrays: object) -> Dataset:
@@ -256,30 +286,35 @@ def _keep(rows: Indices, values: Array, *, in_place: bool) -> Array:
 
 
 def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
-    config, where, card = intake.config, intake.where, targets.card
+    config = intake.config
+    where = intake.where
+    card = targets.card
     examples = files.count(content, where)
     # An application may record a new class long before the fleet's model has it.
     is_store = config.path is not None and store.is_store(config.path)
-    intake.judge(examples, excused=targets.of_new_classes if is_store and examples else 0)
-    taken = inputs.fit(
-        content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
-    )
-    x, labels = {name: each.x for name, each in taken.items()}, None if _repeats_input(content, card) else content.y
+    excused = targets.of_new_classes if is_store and examples else 0
+    intake.judge(examples, excused=excused)
+
+    expected = card.inputs if card else ()
+    taken = inputs.fit(content.x, expected, scale=config.scale, allow_missing=config.allow_missing, where=where)
+    x = {name: each.x for name, each in taken.items()}
+    labels = None if _repeats_input(content, card) else content.y
     if card and card.output.next_token:
         labels = tokens.next_tokens(x, labels, where)
     y = targets.fit(labels, examples, where)
     w = fit_weights(content.w, card, where)
     READING.left_out = intake.unusable, intake.is_full
+
+    notes = list(intake.describe(examples))
+    notes.extend(dict.fromkeys(targets.notes))
+    for each in taken.values():
+        notes.extend(each.notes)
     return Dataset(
         x,
         y,
-        tuple(each.scale for each in taken.values()),
-        tuple(targets.names),
-        (
-            *intake.describe(examples),
-            *dict.fromkeys(targets.notes),
-            *(note for each in taken.values() for note in each.notes),
-        ),
+        scales=tuple(each.scale for each in taken.values()),
+        names=tuple(targets.names),
+        notes=tuple(notes),
         columns=content.columns,
         target_dtype=targets.dtype_of(y),
         w=w,
@@ -296,12 +331,15 @@ def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
     content, intake = _read(config, Targets(), arrays)
     examples = files.count(content, intake.where)
     intake.judge(examples)
-    return np.empty((examples, 0)) if content.y is None or _repeats_input(content, None) else content.y
+    if content.y is None or _repeats_input(content, None):
+        return np.empty((examples, 0))
+    return content.y
 
 
 def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.Content, Intake]:
     """Return the content of a source, and what was left out."""
-    intake = Intake(config, "the arrays" if arrays is not None else config.function or str(config.path))
+    source = config.function or str(config.path)
+    intake = Intake(config, source if arrays is None else "the arrays")
     if arrays is not None:
         content = functions.as_content(arrays, config, targets, intake.where)
     elif config.function:
@@ -309,19 +347,23 @@ def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.C
     elif config.path is None:
         raise ConfigError("no data source is configured; set `path` to a file or `function` to module:name")
     else:
-        content, intake.owns_arrays = sources.read(intake, config.path, targets), True
+        content = sources.read(intake, config.path, targets)
+        intake.owns_arrays = True
     if config.processing:
         if intake.unusable:
             intake.judge(files.count(content, intake.where), final=True)
         content = functions.process(config, content, targets)
-        intake.where, intake.owns_arrays = f"{intake.where} after {config.processing}", False
+        intake.where = f"{intake.where} after {config.processing}"
+        intake.owns_arrays = False
     return content.newest(intake), intake
 
 
 def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:
     """Return whether an autoencoder was given its input as the target, as Keras's ``fit(x, x)`` needs it."""
     x, *others = content.x.values()
-    if others or content.y is None or x[:1].size < 2 or (card and (len(card.outputs) > 1 or not card.autoencoder)):
+    if others or content.y is None or x[:1].size < 2:
+        return False
+    if card and (len(card.outputs) > 1 or not card.autoencoder):
         return False
     return x.shape == content.y.shape and all(map(np.array_equal, blocks(x), blocks(content.y)))
 
@@ -330,7 +372,10 @@ def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) 
     """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
     if arrays is None and readings.has_readings(config, card):
         return card
-    names = sources.read_columns(config, Targets(card)) if arrays is None else functions.column_names(arrays)
+    if arrays is None:
+        names = sources.read_columns(config, Targets(card))
+    else:
+        names = functions.column_names(arrays)
     return with_columns(card, names)
 
 

@@ -43,7 +43,8 @@ class FeatureStore:
     """
 
     def __init__(self, file: Path, config: DataConfig) -> None:
-        self._file, self._config = file, config
+        self._file = file
+        self._config = config
 
     def base(self) -> bytes | None:
         """Return the hash of the base whose features are stored; None if there are none."""
@@ -66,20 +67,26 @@ class FeatureStore:
                 with suppress(FileExistsError):
                     self._file.touch(0o600, exist_ok=False)
                 with self._open() as connection:
-                    known = _source(connection)
+                    known_base, known_stamp, _ = _source(connection)
                     found = connection.execute("SELECT key FROM features").fetchall()
-                    unused = [row for row in found if known[0] != base or row[0] not in keys]
+                    unused = found
+                    if known_base == base:
+                        unused = [row for row in found if row[0] not in keys]
                     connection.executemany("DELETE FROM features WHERE key = ?", unused)
-                    if known[:2] != (base, repr(stamp)):
-                        examples = self._examples() if stamp else b""
-                        # If the source has changed since it was read, its examples at that time are unknown.
-                        if stamp and stamp != sources.stamp(self._config):
-                            examples = b""
-                        connection.execute("DELETE FROM source")
-                        source = (base, repr(stamp), examples)
-                        connection.execute("INSERT INTO source (base, stamp, examples) VALUES (?, ?, ?)", source)
+                    if known_base != base or known_stamp != repr(stamp):
+                        self._record_source(connection, base, stamp)
                 return True
         return False
+
+    def _record_source(self, connection: sqlite3.Connection, base: bytes, stamp: object) -> None:
+        examples = b""
+        if stamp:
+            examples = self._examples()
+            # If the source has changed since it was read, its examples at that time are unknown.
+            if stamp != sources.stamp(self._config):
+                examples = b""
+        connection.execute("DELETE FROM source")
+        connection.execute("INSERT INTO source (base, stamp, examples) VALUES (?, ?, ?)", (base, repr(stamp), examples))
 
     def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the values that are stored and intact."""
@@ -115,8 +122,13 @@ class FeatureStore:
         with self._or_delete(), self._open() as connection:
             if check and connection.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
                 raise ValueError("its integrity check failed")
-            now, before = (np.frombuffer(each, np.uint32) for each in (self._examples(), _source(connection)[2]))
-            kept = {*now.tolist(), *([None] if len(before) and np.isin(before, now).all() else [])}
+            now = np.frombuffer(self._examples(), np.uint32)
+            _, _, recorded = _source(connection)
+            before = np.frombuffer(recorded, np.uint32)
+            kept: set[int | None] = set(now.tolist())
+            if len(before) and np.isin(before, now).all():
+                # No example was deleted, so the entries without an origin may stay.
+                kept.add(None)
             found = connection.execute("SELECT rowid, origin FROM features").fetchall()
             gone = [(row,) for row, origin in found if origin not in kept]
             connection.executemany("DELETE FROM features WHERE rowid = ?", gone)
@@ -131,8 +143,10 @@ class FeatureStore:
 
     def _examples(self) -> bytes:
         """Return the fingerprints of the source's examples; none if it cannot be read."""
+        if self._config.path is None:
+            return b""
         try:
-            return sources.read_fingerprints(self._config, self._config.path).tobytes() if self._config.path else b""
+            return sources.read_fingerprints(self._config, self._config.path).tobytes()
         except ValueError:
             return b""
 

@@ -47,7 +47,8 @@ class FeatureCache:
     """
 
     def __init__(self, store: FeatureStore | None = None) -> None:
-        self._disk, self._memory = store, _MemoryStore()
+        self._disk = store
+        self._memory = _MemoryStore()
         self._store: FeatureStore | _MemoryStore = self._memory
         self._keys: list[bytes] = []
         self._read: dict[bytes, bytes] = {}
@@ -65,7 +66,8 @@ class FeatureCache:
             stamp: `sources.stamp` from before the examples were read.
             evict: whether to delete the features of another base. Otherwise this model runs without the cache.
         """
-        disk, base = self._disk, card.features
+        disk = self._disk
+        base = card.features
         if base is None:
             if disk and evict:
                 disk.delete()
@@ -75,42 +77,74 @@ class FeatureCache:
             return uncached
         if not self._keys or (disk and stored != base.sha256):
             with READING.timed():
-                self._keys = self._keys or _keys_of(data, base.sha256)
-                keys, self._read = set(self._keys), {}
-                self._memory.keep(keys)
-                usable = disk and disk.claim(base.sha256, keys, stamp if data.all_origins is None else None)
-                self._store = disk if disk and usable else self._memory
+                self._choose_store(data, base.sha256, stamp)
         return self._batch
 
+    def _choose_store(self, data: Dataset, base: bytes, stamp: object) -> None:
+        """Delete the features of other examples, and use the disk if it can be written."""
+        if not self._keys:
+            self._keys = _keys_of(data, base)
+        keys = set(self._keys)
+        self._read = {}
+        self._memory.keep(keys)
+        if data.all_origins is not None:
+            stamp = None
+        if self._disk and self._disk.claim(base, keys, stamp):
+            self._store = self._disk
+        else:
+            self._store = self._memory
+
     def _batch(self, model: Model, data: Dataset, indices: Indices) -> tuple[Array, Array]:
-        base, rows = model.card.features, data.rows(indices)
+        base = model.card.features
+        rows = data.rows(indices)
         assert base is not None
         keys = [self._keys[row] for row in rows]
-        found = {key: self._read[key] for key in keys if key in self._read}
-        entry = 4 * base.size + _ENTRY_BYTES
-        if unread := [key for key in keys if key not in found]:
-            found |= self._store.get(unread)
-            if (len(self._read) + len(found)) * entry <= _MOST_READ:
-                self._read |= found
-        if missing := [at for at, key in enumerate(keys) if key not in found]:
-            fitting = missing[: max(self._store.room(), 0) // entry]
-            # Like decoding, this is done once. As training time, it would make a new device a straggler in many rounds.
-            with READING.timed() if fitting and self._store is self._disk else nullcontext():
-                computed = model.features(data.batch(indices[missing])[0])
-            found |= {keys[at]: values.tobytes() for at, values in zip(missing, computed, strict=True)}
-            origins = [None] * len(rows) if data.all_origins is None else data.all_origins[rows].tolist()
-            self._store.put((keys[at], origins[at], found[keys[at]]) for at in fitting)
-        parts = {FEATURES: np.stack([np.frombuffer(found[key], np.float32) for key in keys])}
+        entry_bytes = 4 * base.size + _ENTRY_BYTES
+        found = self._look_up(keys, entry_bytes)
+        missing = [at for at, key in enumerate(keys) if key not in found]
+        if missing:
+            found |= self._compute(model, data, indices[missing], entry_bytes)
+        features = [np.frombuffer(found[key], np.float32) for key in keys]
+        parts = {FEATURES: np.stack(features)}
         if base.inputs:
             x = data.batch(indices)[0]
             parts = {name: part_of(x, name) for name in base.inputs} | parts
         return join(parts), data.take(indices).y
 
+    def _look_up(self, keys: list[bytes], entry_bytes: int) -> dict[bytes, bytes]:
+        found = {key: self._read[key] for key in keys if key in self._read}
+        unread = [key for key in keys if key not in found]
+        if unread:
+            found |= self._store.get(unread)
+            if (len(self._read) + len(found)) * entry_bytes <= _MOST_READ:
+                self._read |= found
+        return found
+
+    def _compute(self, model: Model, data: Dataset, indices: Indices, entry_bytes: int) -> dict[bytes, bytes]:
+        """Run the base on the chosen examples, and store as many of their features as fit."""
+        free_entries = max(self._store.room(), 0) // entry_bytes
+        # Like decoding, this is done once. As training time, it would make a new device a straggler in many rounds.
+        is_reading = free_entries > 0 and self._store is self._disk
+        with READING.timed() if is_reading else nullcontext():
+            computed = model.features(data.batch(indices)[0])
+        rows = data.rows(indices)
+        found = {}
+        for row, values in zip(rows, computed, strict=True):
+            found[self._keys[row]] = values.tobytes()
+        entries = []
+        for row in rows[:free_entries]:
+            key = self._keys[row]
+            origin = None if data.all_origins is None else int(data.all_origins[row])
+            entries.append((key, origin, found[key]))
+        self._store.put(entries)
+        return found
+
 
 def _keys_of(data: Dataset, base: bytes) -> list[bytes]:
     """Return a hash of the base and the input of each example of the whole data set. A CRC would confuse some."""
     form = [(name, part.dtype.str, part.shape[1:]) for name, part in data.all_inputs.items()]
-    start, keys = hashlib.sha1(repr((base, form, data.scales)).encode(), usedforsecurity=False), []
+    start = hashlib.sha1(repr((base, form, data.scales)).encode(), usedforsecurity=False)
+    keys = []
     for parts in zip(*data.all_inputs.values(), strict=True):
         progress.advance()
         digest = start.copy()
@@ -133,7 +167,9 @@ class _MemoryStore:
         return {key: self._values[key] for key in keys if key in self._values}
 
     def room(self) -> int:
-        return _MOST_IN_MEMORY - len(self._values) * (len(next(iter(self._values.values()), b"")) + _ENTRY_BYTES)
+        # All values have the same size.
+        value = next(iter(self._values.values()), b"")
+        return _MOST_IN_MEMORY - len(self._values) * (len(value) + _ENTRY_BYTES)
 
     def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
         self._values |= {key: value for key, _, value in entries}

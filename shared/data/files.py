@@ -76,8 +76,11 @@ class Content(NamedTuple):
 
     def map(self, change: Callable[[Array], Array]) -> Content:
         """Return the content with a change applied to each array."""
-        y, w, origins = (None if part is None else change(part) for part in (self.y, self.w, self.origins))
-        return Content({name: change(part) for name, part in self.x.items()}, y, self.columns, w, origins)
+        y = None if self.y is None else change(self.y)
+        w = None if self.w is None else change(self.w)
+        origins = None if self.origins is None else change(self.origins)
+        x = {name: change(part) for name, part in self.x.items()}
+        return Content(x, y, self.columns, w, origins)
 
     def newest(self, intake: Intake) -> Content:
         """Return the last examples that fit into the memory; raise as `count`."""
@@ -92,8 +95,12 @@ def count(content: Content, where: str) -> int:
     Raises:
         DataError: the arrays differ in length, or are not arrays of examples.
     """
-    others = {"labels": content.y, "sample weights": content.w}
-    return _count(content.x | {name: part for name, part in others.items() if part is not None}, where)
+    arrays = dict(content.x)
+    if content.y is not None:
+        arrays["labels"] = content.y
+    if content.w is not None:
+        arrays["sample weights"] = content.w
+    return _count(arrays, where)
 
 
 def _count(arrays: dict[str, Array], where: str) -> int:
@@ -159,14 +166,16 @@ def read_fingerprints(path: Path) -> Fingerprints:
             names = sorted(name for name in archive.namelist() if name.endswith(".npy"))
             parts = [_array_fingerprints(archive.open(name), path) for name in names]
         # Shorter arrays, such as the names of the classes, do not hold examples.
-        return fingerprints.combine(part for part in parts if len(part) == max(map(len, parts)))
+        longest = max(map(len, parts), default=0)
+        return fingerprints.combine(part for part in parts if len(part) == longest)
     except (ConfigError, zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
         raise ValueError(str(error)) from error
 
 
 def _array_fingerprints(file: IO[bytes], path: Path) -> Fingerprints:
     shape, dtype, by_column = _array_header(file, str(path))
-    rows, width = (shape or (0,))[0], math.prod(shape[1:])
+    rows = shape[0] if shape else 0
+    width = math.prod(shape[1:])
 
     def stream(values: int) -> Iterator[Array]:
         step = max(1, BLOCK_VALUES // values)
@@ -196,20 +205,26 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     if head.startswith(_ZIP):
         return _read_npz
     # A file of nothing but zeros, as a power cut may leave it, begins like IDX too.
-    if head.startswith(_NPY) or (head[:2] == _IDX and head[2:3] and head[2] in _IDX_TYPES):
+    is_idx = head.startswith(_IDX) and len(head) > 2 and head[2] in _IDX_TYPES
+    if is_idx or head.startswith(_NPY):
         return _read_pair
     if message := unsupported.explain_file(path, head):
         raise ConfigError(message)
     if path.suffix.lower() == ".npz":
         raise ConfigError(f"{path} is not a readable .npz file; create it with numpy.savez")
-    return _read_pair if path.suffix.lower() == ".npy" or (head[:2] == _IDX and head[2:3] != b"\0") else _read_table
+    resembles_idx = head.startswith(_IDX) and head[2:3] != b"\0"
+    if resembles_idx or path.suffix.lower() == ".npy":
+        return _read_pair
+    return _read_table
 
 
 def _unpacked(path: Path) -> IO[bytes]:
     """Open a file for reading, through gzip where it is compressed."""
     with path.open("rb") as file:
         compressed = file.read(2) == _GZIP
-    return cast("IO[bytes]", gzip.open(path) if compressed else path.open("rb"))
+    if compressed:
+        return cast("IO[bytes]", gzip.open(path))
+    return path.open("rb")
 
 
 def head_of(path: Path) -> bytes:
@@ -223,8 +238,10 @@ def head_of(path: Path) -> bytes:
 @contextmanager
 def text_of(path: Path) -> Iterator[TextIO]:
     """Open a text file, which may be compressed."""
-    with path.open("rb") as file, open_text(GzipLog(file) if file.peek().startswith(_GZIP) else file) as text:
-        yield text
+    with path.open("rb") as file:
+        content = GzipLog(file) if file.peek().startswith(_GZIP) else file
+        with open_text(content) as text:
+            yield text
 
 
 def count_lines(path: Path) -> int:
@@ -244,16 +261,23 @@ def from_arrays(
     Raises:
         ConfigError: one is missing.
     """
-    y, w = _family(names, config.y), _family(names, config.sample_weight)
+    y = _family(names, config.y)
+    w = _family(names, config.sample_weight)
     if targets.several and targets.outputs and (y or targets.needed):
-        y, w = _by_output(y, targets, where), _by_output(w, targets, where)
-        y = {o.name: y.get(o.name) or _target_name(where, names, o.name, config, targets) for o in targets.outputs}
+        given = _by_output(y, targets, where)
+        w = _by_output(w, targets, where)
+        y = {}
+        for output in targets.outputs:
+            y[output.name] = given.get(output.name) or _target_name(where, names, output.name, config, targets)
     elif "" in y or (len(y) == 1 and targets.card is not None):
         y = {"": y[min(y)]}
     elif targets.card is not None:
         y = {}
-    others = [name for name in names if name not in (*y.values(), *w.values())]
-    inputs = _input_names(where, names, config, targets, others if y or TOKENS in names else ())
+    others = []
+    if y or TOKENS in names:
+        taken = {*y.values(), *w.values()}
+        others = [name for name in names if name not in taken]
+    inputs = _input_names(where, names, config, targets, others)
     if not y and targets.needed:
         raise _missing(where, names, config.y, "set `y` to the name of the label array")
     if not w and config.sample_weight != SAMPLE_WEIGHT:
@@ -267,28 +291,36 @@ def from_arrays(
 def _family(names: Sequence[str], stem: str) -> dict[str, str]:
     """Return the arrays named ``stem_<output>`` by their output, and the one named ``stem`` under the empty name."""
     found = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
-    return found | ({"": plain} if (plain := _named(names, stem)) else {})
+    if plain := _named(names, stem):
+        found[""] = plain
+    return found
 
 
 def _by_output(family: dict[str, str], targets: Targets, where: str) -> dict[str, str]:
     """Key a family by the names in the card. A list may leave out the outputs that take no target."""
     assert targets.card is not None
-    length = max((int(key) + 1 for key in family if key.isdecimal()), default=0)
-    outputs = [each.name for each in (targets.card.outputs if length > len(targets.outputs) else targets.outputs)]
+    positions = [int(key) for key in family if key.isdecimal()]
+    length = max(positions, default=-1) + 1
+    listed = targets.card.outputs if length > len(targets.outputs) else targets.outputs
+    outputs = [each.name for each in listed]
     if length > len(outputs) and str(length - 1) not in outputs:
         raise ConfigError(f"{where}: found a list of {length} arrays; provide one for each of {first_names(outputs)}")
     return {output_named(key, outputs): name for key, name in family.items()}
 
 
 def _read_family(names: dict[str, str], get: Callable[[str], Array], where: str) -> Array | None:
-    if not names or "" in names:
-        return get(names[""]) if names else None
+    if not names:
+        return None
+    if "" in names:
+        return get(names[""])
     parts = {name: get(name) for name in names.values()}
     _count(parts, where)
-    # pandas keeps text as objects.
-    return join(
-        {own: parts[name].astype(str) if parts[name].dtype.hasobject else parts[name] for own, name in names.items()}
-    )
+    return join({own: objects_as_text(parts[name]) for own, name in names.items()})
+
+
+def objects_as_text(values: Array) -> Array:
+    """Return an array of objects, in which pandas keeps text, as strings. Any other array stays as it is."""
+    return values.astype(str) if values.dtype.hasobject else values
 
 
 def _target_name(where: str, names: Sequence[str], output: str, config: DataConfig, targets: Targets) -> str:
@@ -324,7 +356,9 @@ def _input_names(
 
 
 def _named(names: Sequence[str], name: str) -> str | None:
-    found = [name] if name in names else [each for each in names if each.casefold() == name.casefold()]
+    if name in names:
+        return name
+    found = [each for each in names if each.casefold() == name.casefold()]
     return found[0] if len(found) == 1 else None
 
 
@@ -337,11 +371,14 @@ def _read_npz(intake: Intake, path: Path, targets: Targets) -> Content:
         names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
         if not names:
             raise ConfigError(unsupported.explain_zip(path, archive.namelist()))
-        return _read_newest(
-            intake,
-            lambda name: (archive.open(f"{name}.npy"), f"{path}: {name}"),
-            lambda get: from_arrays(str(path), names, get, intake.config, targets),
-        )
+
+        def open_array(name: str) -> tuple[IO[bytes], str]:
+            return archive.open(f"{name}.npy"), f"{path}: {name}"
+
+        def collect(get: Callable[[str], Array]) -> Content:
+            return from_arrays(str(path), names, get, intake.config, targets)
+
+        return _read_newest(intake, open_array, collect)
 
 
 def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
@@ -350,18 +387,24 @@ def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
         _reader(labels)
     elif targets.needed:
         raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
-    return _read_newest(
-        intake,
-        lambda name: (_unpacked(Path(name)), name),
-        lambda get: Content({"x": get(str(path))}, get(str(labels)) if labels else None),
-    )
+
+    def open_array(name: str) -> tuple[IO[bytes], str]:
+        return _unpacked(Path(name)), name
+
+    def collect(get: Callable[[str], Array]) -> Content:
+        x = get(str(path))
+        y = get(str(labels)) if labels else None
+        return Content({"x": x}, y)
+
+    return _read_newest(intake, open_array, collect)
 
 
 def _read_newest(
     intake: Intake, open_: Callable[[str], tuple[IO[bytes], str]], collect: Callable[[Callable[[str], Array]], Content]
 ) -> Content:
     """Read the last rows of the arrays that ``collect`` asks for. Their headers tell how many fit into the memory."""
-    lengths, sizes = [], []
+    lengths = []
+    sizes = []
 
     def measure(name: str) -> Array:
         file, where = open_(name)
@@ -385,21 +428,36 @@ def _read_array(opened: IO[bytes], where: str, start: int) -> Array:
     with opened as file:
         shape, dtype, by_column = _array_header(file, where)
         kept = (max(shape[0] - start, 0), *shape[1:]) if shape else ()
-        size, found = math.prod(shape) * dtype.itemsize, 0
+        size = math.prod(shape) * dtype.itemsize
+        found = 0
         data = np.empty(math.prod(kept) * dtype.itemsize, dtype=np.uint8)
-        runs = math.prod(shape[1:]) if by_column and start and size else 1
+        runs = 1
+        if by_column and start and size:
+            # In Fortran order, each column begins with old rows.
+            runs = math.prod(shape[1:])
         for run in data.reshape(runs, len(data) // runs):
-            # The old rows have negative positions.
-            at = len(run) - size // runs
-            while part := file.read(min(MIB, -at if at < 0 else len(run) - at)):
-                if at >= 0:
-                    run[at : at + len(part)] = np.frombuffer(part, dtype=np.uint8)
-                at, found = at + len(part), found + len(part)
-                progress.advance()
+            found += _read_tail(file, size // runs, run)
         if found < size or file.read(1):
             has = found if found < size else "more"
             raise ValueError(f"the header of {where} declares {size} bytes of data, but the file contains {has}")
     return data.view(dtype).reshape(kept, order="F" if by_column else "C")
+
+
+def _read_tail(file: IO[bytes], size: int, tail: Array) -> int:
+    """Read ``size`` bytes, and keep the last ones in ``tail``; return how many were there."""
+    found = 0
+    # The bytes before the tail have negative positions.
+    at = len(tail) - size
+    while True:
+        wanted = -at if at < 0 else len(tail) - at
+        part = file.read(min(MIB, wanted))
+        if not part:
+            return found
+        if at >= 0:
+            tail[at : at + len(part)] = np.frombuffer(part, dtype=np.uint8)
+        at += len(part)
+        found += len(part)
+        progress.advance()
 
 
 def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtype[Any], bool]:
@@ -409,10 +467,11 @@ def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtyp
     """
     magic = file.read(4)
     if _NPY.startswith(magic) and magic:
-        old = file.read(4)[2:] == b"\1\0"
-        shape, by_column, dtype = (np.lib.format.read_array_header_1_0 if old else np.lib.format.read_array_header_2_0)(
-            file
-        )
+        version = file.read(4)[2:]
+        if version == b"\1\0":
+            shape, by_column, dtype = np.lib.format.read_array_header_1_0(file)
+        else:
+            shape, by_column, dtype = np.lib.format.read_array_header_2_0(file)
         return shape, dtype, by_column
     if len(magic) != 4 or magic[:2] != _IDX or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
         raise ConfigError(f"{where} is not in .npy or IDX format; create it with numpy.save")
@@ -454,46 +513,76 @@ class _Rows:
         self._table = table
         self._config = config
         self._targets = targets
-        labels = {name: table.column(name) for name in targets.in_order(config.label_columns)}
+        labels = self._find_labels()
+        # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.
+        self._label: int | None = None
+        self._numbers: list[int] = []
+        if len(labels) == 1 and targets.of_classes:
+            self._label = labels[0]
+        elif targets.needed or targets.card is None:
+            self._numbers = labels
+        self._weight = self._find_weight()
+        self._columns = self._find_inputs(labels)
+        self.names = tuple(table.names[index] for index in self._columns)
+        self._read = self._columns + self._numbers
+        if self._weight is not None:
+            self._read.append(self._weight)
+        self._commas_lead = 0
+
+    def _find_labels(self) -> list[int]:
+        table = self._table
+        labels = {name: table.column(name) for name in self._targets.in_order(self._config.label_columns)}
+        found = []
         for name, column in labels.items():
-            if column is None and targets.needed:
+            if column is not None:
+                found.append(column)
+            elif self._targets.needed:
                 raise ConfigError(
                     f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
                     "set `label` to the name of the label column"
                 )
-        found = [column for column in labels.values() if column is not None]
-        # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.
-        self._label = found[0] if len(found) == 1 and targets.of_classes else None
-        self._numbers = found if self._label is None and (targets.needed or targets.card is None) else []
-        self._weight = table.column(config.sample_weight)
-        if self._weight is None and config.sample_weight != SAMPLE_WEIGHT:
+        return found
+
+    def _find_weight(self) -> int | None:
+        table = self._table
+        name = self._config.sample_weight
+        column = table.column(name)
+        if column is None and name != SAMPLE_WEIGHT:
             raise ConfigError(
-                f"{table.where}: there is no column {config.sample_weight!r} (found {first_names(table.names)}); "
+                f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
                 "set `sample_weight` to the name of the weight column"
             )
-        ignored = {table.column(name) for name in config.ignore} | {*found, self._weight}
-        # pandas writes its index under no name, and a separator at the end of a line makes one more column.
-        self._columns = [
-            index
-            for index, name in enumerate(table.names)
-            if name and not name.startswith("Unnamed:") and index not in ignored
-        ]
-        if not self._columns:
+        return column
+
+    def _find_inputs(self, labels: list[int]) -> list[int]:
+        """Return the input columns in the model's order."""
+        table = self._table
+        config = self._config
+        card = self._targets.card
+        ignored = {table.column(name) for name in config.ignore}
+        ignored |= {*labels, self._weight}
+        columns = []
+        for index, name in enumerate(table.names):
+            # pandas writes its index under no name, and a separator at the end of a line makes one more column.
+            if name and not name.startswith("Unnamed:") and index not in ignored:
+                columns.append(index)
+        if not columns:
             raise ConfigError(f"{table.where} has no columns other than {first_names(config.label_columns)}")
-        names = [table.names[index] for index in self._columns]
-        order = in_model_order(names, targets.card, table.where, processed=bool(config.processing))
-        self._columns, self.names = [self._columns[at] for at in order], tuple(names[at] for at in order)
-        if not (targets.card and targets.card.inputs and targets.card.inputs[0].columns):
+        names = [table.names[index] for index in columns]
+        order = in_model_order(names, card, table.where, processed=bool(config.processing))
+        if not (card and card.inputs and card.inputs[0].columns):
             _check_order(names, table.where)
-        self._read = [*self._columns, *self._numbers, *([] if self._weight is None else [self._weight])]
-        self._commas_lead = 0
+        return [columns[at] for at in order]
 
     def read(self, intake: Intake, lines: int) -> Content:
         """Read the newest rows of a table that has this many lines after its header."""
-        table, width = self._table, len(self._read)
-        values, labels = array.array("f"), array.array("f")
+        table = self._table
+        width = len(self._read)
+        values = array.array("f")
+        labels = array.array("f")
         known = {"": 0.0} if self._label is None else {}
-        for line, row in table.rows(intake.skip, intake.surplus(lines, values.itemsize * (width + 1))):
+        start = intake.surplus(lines, values.itemsize * (width + 1))
+        for line, row in table.rows(intake.skip, start):
             label = "" if self._label is None else row[self._label]
             cells = [row[index] for index in self._read]
             try:
@@ -503,12 +592,16 @@ class _Rows:
                     known[label] = self._targets.number(label)
                 if self._config.allow_missing:
                     cells = [cell.strip() or "nan" for cell in cells]
-                numbers = list(map(float, cells if table.separator == "," else self._with_points(cells)))
+                texts = cells if table.separator == "," else self._with_points(cells)
+                numbers = list(map(float, texts))
                 # NaN, infinity and values too large for float32 all show up in the sum.
                 if not (abs(sum(numbers)) <= _LARGEST or self._config.allow_missing):
                     raise ValueError
             except ValueError as error:
-                column, reason = self._diagnose(line, cells) if label in known else self._wrong_label(line, error)
+                if label in known:
+                    column, reason = self._diagnose(line, cells)
+                else:
+                    column, reason = self._wrong_label(line, error)
                 # Truncation affects only the end of a row. An earlier error was in the original data.
                 if table.is_truncated and column == len(table.names) - 1:
                     table.drop_last_row()
@@ -519,23 +612,31 @@ class _Rows:
             values.extend(numbers)
         intake.notes += table.notes
         # Inputs and targets are views of the rows.
-        rows, inputs = np.frombuffer(values, dtype=np.float32).reshape(-1, width), len(self._columns)
-        y = np.frombuffer(labels, dtype=np.float32) if self._label is not None else None
-        y = rows[:, inputs : inputs + len(self._numbers)] if self._numbers else y
+        rows = np.frombuffer(values, dtype=np.float32).reshape(-1, width)
+        inputs = len(self._columns)
+        y: Array | None = None
+        if self._numbers:
+            y = rows[:, inputs : inputs + len(self._numbers)]
+        elif self._label is not None:
+            y = np.frombuffer(labels, dtype=np.float32)
         w = None if self._weight is None else rows[:, -1]
         return Content({"x": rows[:, :inputs]}, y, self.names, w)
 
     def _with_points(self, cells: list[str]) -> list[str]:
         """Return the numbers with decimal points; if other characters separate them, they may have decimal commas."""
         text = "\n".join(cells)
-        commas, points = "," in text, "." in text
+        commas = "," in text
+        points = "." in text
         self._commas_lead += commas - points
         if (commas and self._commas_lead <= 0) or (points and self._commas_lead >= 0):
             raise ValueError
-        return [cell.replace(",", ".") for cell in cells] if commas else cells
+        if commas:
+            return [cell.replace(",", ".") for cell in cells]
+        return cells
 
     def _wrong_label(self, line: int, error: ValueError) -> tuple[int | None, ConfigError]:
-        return self._label, DataError(DataProblem.UNFIT, str(self._table.error(line, str(error), self._label)))
+        located = self._table.error(line, str(error), self._label)
+        return self._label, DataError(DataProblem.UNFIT, str(located))
 
     def _diagnose(self, line: int, cells: list[str]) -> tuple[int | None, ConfigError]:
         """Find out which column's value was rejected, and why; the column is None if it is not a single one."""
@@ -557,13 +658,17 @@ def _check_order(names: Sequence[str], where: str) -> None:
     for name in names:
         stem = name.rstrip("0123456789")
         if stem != name:
-            numbers.setdefault(stem, []).append(int(name[len(stem) :][-9:]))
+            digits = name.removeprefix(stem)
+            numbers.setdefault(stem, []).append(int(digits[-9:]))
     for stem, found in numbers.items():
-        ordered = sorted(found)
-        if len(found) > _FEW and found != ordered and found != ordered[::-1]:
-            before, after = next(pair for pair in itertools.pairwise(found) if pair[0] > pair[1])
-            muddled = f"the numbered columns are out of order: {stem + str(before)!r} comes before"
-            raise ConfigError(f"{where}: {muddled} {stem + str(after)!r}; put them in the order that the model expects")
+        if len(found) <= _FEW or found == sorted(found, reverse=True):
+            continue
+        for before, after in itertools.pairwise(found):
+            if before > after:
+                raise ConfigError(
+                    f"{where}: the numbered columns are out of order: {stem + str(before)!r} comes before "
+                    f"{stem + str(after)!r}; put them in the order that the model expects"
+                )
 
 
 def _wrong_number(cell: str, spare: str, *, decimal_commas: bool) -> str:

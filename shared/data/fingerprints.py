@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -33,8 +33,13 @@ def of_records(records: Iterable[object]) -> Fingerprints:
 
 def of_rows(blocks: Iterable[Array]) -> Fingerprints:
     """Return the fingerprints of the rows of consecutive blocks, each of shape (k, ...)."""
-    rows = (row for block in blocks for row in np.ascontiguousarray(block).reshape(len(block), -1).view(np.uint8))
-    return np.fromiter((zlib.crc32(row.data) for row in rows), dtype=np.uint32)
+    return np.fromiter(_row_checksums(blocks), dtype=np.uint32)
+
+
+def _row_checksums(blocks: Iterable[Array]) -> Iterator[int]:
+    for block in blocks:
+        for row in np.ascontiguousarray(block).reshape(len(block), -1).view(np.uint8):
+            yield zlib.crc32(row.data)
 
 
 def combine(parts: Iterable[Fingerprints]) -> Fingerprints:

@@ -18,7 +18,7 @@ import numpy as np
 from fleetfed.shared.data import torch_data
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.files import Content, count, from_arrays
+from fleetfed.shared.data.files import Content, count, from_arrays, objects_as_text
 from fleetfed.shared.data.fingerprints import SourcedBatch
 from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
@@ -48,7 +48,7 @@ def read(intake: Intake, targets: Targets) -> Content:
     if torch_data.is_dataset(value):
         return read_dataset(value, intake, targets)
     if isinstance(value, tuple) and _is_ragged(value):
-        value = (tuple([part] for part in example) for example in zip(*value, strict=True))
+        value = _single_examples(value)
     if isinstance(value, tuple | Mapping | np.ndarray):
         return as_content(value, config, targets, config.function)
     if not isinstance(value, Iterable):
@@ -67,9 +67,18 @@ def read_dataset(source: Any, intake: Intake, targets: Targets) -> Content:
 
 def _is_ragged(parts: tuple[Any, ...]) -> bool:
     """Return whether these are lists of examples and labels, in which the examples differ in length."""
-    if not parts or not isinstance(parts[0], list) or not all(isinstance(part, list | np.ndarray) for part in parts):
+    if not parts or not isinstance(parts[0], list):
         return False
-    return len({len(each) if isinstance(each, Sized) else None for each in parts[0]}) > 1
+    if not all(isinstance(part, list | np.ndarray) for part in parts):
+        return False
+    lengths = {len(each) if isinstance(each, Sized) else None for each in parts[0]}
+    return len(lengths) > 1
+
+
+def _single_examples(parts: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
+    """Yield each example as a batch, so that one of an odd length can be skipped."""
+    for example in zip(*parts, strict=True):
+        yield tuple([part] for part in example)
 
 
 def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
@@ -81,12 +90,10 @@ def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
     windows: dict[object, _Window] = {}
     main = None
     for batch in _batches(values, intake, targets):
-        form = frozenset(
-            (key, a.shape[1:], key[0] == "y" or a.dtype.kind in "biuf") for key, a in _parts(batch).items()
-        )
-        window = windows.setdefault(form, _Window(batch.columns))
+        window = windows.setdefault(_form_of(batch), _Window(batch.columns))
         window.append(batch, intake)
-        main = window if main is None or window.seen > main.seen else main
+        if main is None or window.seen > main.seen:
+            main = window
         if window is not main and intake.surplus(window.seen + main.seen, main.size):
             window.drop(window.held)
     if main is None:
@@ -95,10 +102,21 @@ def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
     odd = ConfigError(
         f"{intake.where} has batches with different shapes; all examples must have the same shape, so pad or crop them"
     )
-    intake.skip(odd, sum(each.seen for each in windows.values()) - main.seen)
-    content, intake.owns_arrays = main.content().newest(intake), True
+    seen = sum(each.seen for each in windows.values())
+    intake.skip(odd, seen - main.seen)
+    content = main.content().newest(intake)
+    intake.owns_arrays = True
     intake.judge(main.seen, final=intake.is_full)
     return content
+
+
+def _form_of(batch: Content) -> frozenset[object]:
+    """Return a value that is equal for batches that can be concatenated."""
+    form = []
+    for (role, name), part in _parts(batch).items():
+        has_usable_type = role == "y" or part.dtype.kind in "biuf"
+        form.append((role, name, part.shape[1:], has_usable_type))
+    return frozenset(form)
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
@@ -109,7 +127,10 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
         ConfigError: there is no such function.
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
-    value = _call(config.processing, x, content.y, *([] if content.w is None else [content.w]))
+    arguments = [x, content.y]
+    if content.w is not None:
+        arguments.append(content.w)
+    value = _call(config.processing, *arguments)
     return as_content(value, config, targets, config.processing)._replace(columns=content.columns)
 
 
@@ -121,7 +142,8 @@ def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
 
 
 def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterator[Content]:
-    config, where = intake.config, intake.where
+    config = intake.config
+    where = intake.where
     size = empty = examples = 0
     for item in values:
         progress.advance()
@@ -139,9 +161,9 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
             if examples and not all(part.size for part in _parts(batch).values()):
                 intake.skip(ConfigError(f"{where}: an example has no values"), examples)
             elif examples:
-                empty, size = 0, size + batch.nbytes
-                # pandas keeps text as objects.
-                yield batch.map(lambda part: part.astype(str) if part.dtype.hasobject else part)
+                empty = 0
+                size += batch.nbytes
+                yield batch.map(objects_as_text)
         if config.function and (empty > _MOST_EMPTY or size > _ENDLESS * config.max_mib * MIB):
             if not size:
                 intake.judge(0)
@@ -150,9 +172,14 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
 
 
 def _parts(batch: Content) -> dict[tuple[str, str], Array]:
-    parts = {("x", name): part for name, part in batch.x.items()} | {("y", ""): batch.y, ("w", ""): batch.w}
-    parts[_ORIGINS] = batch.origins
-    return {key: part for key, part in parts.items() if part is not None}
+    parts = {("x", name): part for name, part in batch.x.items()}
+    if batch.y is not None:
+        parts["y", ""] = batch.y
+    if batch.w is not None:
+        parts["w", ""] = batch.w
+    if batch.origins is not None:
+        parts[_ORIGINS] = batch.origins
+    return parts
 
 
 class _Window:
@@ -170,7 +197,9 @@ class _Window:
 
     def append(self, batch: Content, intake: Intake) -> None:
         for key, part in _parts(batch).items():
-            data, before, shape = self._parts.get(key) or (bytearray(), part.dtype, part.shape[1:])
+            if key not in self._parts:
+                self._parts[key] = bytearray(), part.dtype, part.shape[1:]
+            data, before, shape = self._parts[key]
             try:
                 dtype = np.promote_types(before, part.dtype)
             except TypeError as error:
@@ -179,10 +208,13 @@ class _Window:
                 data = bytearray(np.frombuffer(data, before).astype(dtype).data)
             data += part.astype(dtype, copy=False).tobytes()
             self._parts[key] = data, dtype, shape
-        self.seen, self.held = self.seen + len(part), self.held + len(part)
-        self.size = sum(len(data) for key, (data, _, _) in self._parts.items() if key != _ORIGINS) // self.held
+        self.seen += len(part)
+        self.held += len(part)
+        held_bytes = sum(len(data) for key, (data, _, _) in self._parts.items() if key != _ORIGINS)
+        self.size = held_bytes // self.held
+        surplus = intake.surplus(self.held, self.size)
         # Dropping moves all other examples, so it is not done for each batch.
-        if (surplus := intake.surplus(self.held, self.size)) > self.held // 16:
+        if surplus > self.held // 16:
             self.drop(surplus)
 
     def drop(self, oldest: int) -> None:
@@ -195,37 +227,42 @@ class _Window:
         self.held -= oldest
 
     def content(self) -> Content:
-        arrays = {
-            key: np.frombuffer(data, dtype).reshape(-1, *shape) for key, (data, dtype, shape) in self._parts.items()
-        }
+        arrays = {}
+        for key, (data, dtype, shape) in self._parts.items():
+            arrays[key] = np.frombuffer(data, dtype).reshape(-1, *shape)
         x = {name: part for (kind, name), part in arrays.items() if kind == "x"}
         return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")), arrays.get(_ORIGINS))
 
 
 def column_names(value: object) -> tuple[str, ...]:
     """Return the column names of ``x`` or of a pair ``(x, y)``, if ``x`` is a data frame; else nothing."""
-    names = tuple(getattr(value[0] if isinstance(value, tuple) and value else value, "columns", ()))
-    return names if all(isinstance(name, str) for name in names) else ()
+    if isinstance(value, tuple) and value:
+        value = value[0]
+    names = tuple(getattr(value, "columns", ()))
+    if all(isinstance(name, str) for name in names):
+        return names
+    return ()
 
 
 def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> Content:
     """Return a function's result in the form of data read from a file."""
-    x: Any
-    x, y, w = (*value, None)[:3] if isinstance(value, tuple) and len(value) in (2, 3) else (value, None, None)
+    x, y, w = _as_triple(value)
     x = torch_data.from_tensor(x)
     if isinstance(x, np.ndarray) and x.dtype.names:
         x = {name: x[name] for name in x.dtype.names}
     several = isinstance(x, Mapping)
-    if isinstance(x, tuple) or not (several or y is not None or (isinstance(x, np.ndarray) and not targets.needed)):
+    is_unlabeled_array = isinstance(x, np.ndarray) and not targets.needed
+    is_complete = several or y is not None or is_unlabeled_array
+    if isinstance(x, tuple) or not is_complete:
         raise DataError(DataProblem.UNREADABLE, f"{where}: expected a pair (x, y), got {type(value).__name__}")
     if columns := column_names(value):
-        columns = tuple(
-            columns[at] for at in in_model_order(columns, targets.card, where, processed=bool(config.processing))
-        )
+        order = in_model_order(columns, targets.card, where, processed=bool(config.processing))
+        columns = tuple(columns[at] for at in order)
         x = x[list(columns)]
     try:
-        arrays = {str(name): _as_array(part) for name, part in (x.items() if several else [(config.x, x)])}
-        examples = next((len(part) for part in arrays.values() if part.ndim), 0)
+        inputs = x if several else {config.x: x}
+        arrays = {str(name): _as_array(part) for name, part in inputs.items()}
+        examples = _first_length(arrays.values())
         for stem, given in ((config.y, y), (config.sample_weight, w)):
             arrays |= _named_parts(stem, by_position(given, examples, len(targets.outputs)))
     except ValueError as error:
@@ -239,19 +276,52 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
 
 
+def _as_triple(value: Any) -> tuple[Any, Any, Any]:
+    """Return the inputs, targets and sample weights in a function's result; None for those that it lacks."""
+    if isinstance(value, tuple) and len(value) == 3:
+        return value
+    if isinstance(value, tuple) and len(value) == 2:
+        return value[0], value[1], None
+    return value, None, None
+
+
+def _first_length(arrays: Iterable[Array]) -> int:
+    for array in arrays:
+        if array.ndim:
+            return len(array)
+    return 0
+
+
 def _with_configured_names(arrays: dict[str, Array], config: DataConfig, targets: Targets) -> dict[str, Array]:
     """Rename a batch such as ``{"image": ..., "label": ...}``, and drop its text, which cannot be an input."""
-    stems = tuple(f"{each}_".casefold() for each in (config.y, config.sample_weight))
-    known = {name: part for name, part in arrays.items() if f"{name}_".casefold().startswith(stems)}
-    inputs = {name: part for name, part in arrays.items() if name not in known}
-    expected = {config.x, *(each.name for each in (targets.card.inputs if targets.card else ()))}
-    label = next((name for name in _LABELS if name in inputs.keys() - expected), None)
-    if label and not any(f"{name}_".casefold().startswith(stems[0]) for name in known):
-        known[config.y] = inputs.pop(label)
-    inputs = {name: part for name, part in inputs.items() if part.dtype.kind != "U" or name in expected} or inputs
-    if len(inputs) == 1 and not inputs.keys() & expected:
-        inputs = {config.x: inputs.popitem()[1]}
+    known = {}
+    inputs = {}
+    for name, part in arrays.items():
+        if _has_stem(name, config.y) or _has_stem(name, config.sample_weight):
+            known[name] = part
+        else:
+            inputs[name] = part
+    expected = {config.x}
+    if targets.card:
+        expected.update(each.name for each in targets.card.inputs)
+
+    if not any(_has_stem(name, config.y) for name in known):
+        for name in _LABELS:
+            if name in inputs and name not in expected:
+                known[config.y] = inputs.pop(name)
+                break
+    usable = {name: part for name, part in inputs.items() if part.dtype.kind != "U" or name in expected}
+    if usable:
+        inputs = usable
+    if len(inputs) == 1 and expected.isdisjoint(inputs):
+        (only,) = inputs.values()
+        inputs = {config.x: only}
     return inputs | known
+
+
+def _has_stem(name: str, stem: str) -> bool:
+    """Return whether a name is ``stem`` or ``stem_<output>``, ignoring case."""
+    return f"{name}_".casefold().startswith(f"{stem}_".casefold())
 
 
 def _as_array(value: Any) -> Array:

@@ -28,7 +28,8 @@ class GzipLog(io.RawIOBase):
     """The text of an open gzip file. Reading raises `zlib.error` if the file's only member is corrupt."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._parts, self._part = filter(None, _text(file)), io.BytesIO()
+        self._parts = filter(None, _text(file))
+        self._part = io.BytesIO()
 
     def readable(self) -> bool:
         """Return True."""
@@ -43,7 +44,8 @@ class GzipLog(io.RawIOBase):
 
 
 def _text(file: IO[bytes]) -> Iterator[bytes]:
-    start, size = 0, file.seek(0, os.SEEK_END)
+    start = 0
+    size = file.seek(0, os.SEEK_END)
     while start < size:
         # The checksum is at a member's end, and one wrong bit can turn all text after it into other plausible numbers.
         if end := _intact_end(file, start, size):
@@ -57,10 +59,12 @@ def _text(file: IO[bytes]) -> Iterator[bytes]:
 
 def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes]:
     """Yield the text of a torn member, or a null byte for each line that a corrupt one is known to have."""
-    written, lines = _without_zeros(file, start, end), 0
+    written = _without_zeros(file, start, end)
+    lines = 0
     try:
         # Small steps, because zlib returns nothing of the step that fails.
-        for part in _inflate(file, start, written, _CHECKSUM if written - start < _BLOCK else _BLOCK):
+        step = _CHECKSUM if written - start < _BLOCK else _BLOCK
+        for part in _inflate(file, start, written, step):
             lines += part.count(b"\n")
     except EOFError:
         with suppress(EOFError):
@@ -69,7 +73,8 @@ def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes
     except zlib.error:
         if end - start == size:
             raise
-        yield from (b"\0\n" for _ in range(max(lines, 1)))
+        for _ in range(max(lines, 1)):
+            yield b"\0\n"
 
 
 def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK) -> Iterator[bytes]:
@@ -77,7 +82,8 @@ def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK) -> Itera
     inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
     file.seek(start)
     while not inflater.eof:
-        if not (block := file.read(min(step, end - file.tell()))):
+        block = file.read(min(step, end - file.tell()))
+        if not block:
             raise EOFError
         progress.advance()
         yield inflater.decompress(block)
@@ -107,6 +113,7 @@ def _without_zeros(file: IO[bytes], start: int, end: int) -> int:
     """Return ``end``, less the zeros that a power cut leaves in place of the last writes."""
     for position in reversed(range(start, end, _BLOCK)):
         file.seek(position)
-        if data := file.read(min(_BLOCK, end - position)).rstrip(b"\0"):
+        data = file.read(min(_BLOCK, end - position)).rstrip(b"\0")
+        if data:
             return position + len(data)
     return start

@@ -64,17 +64,21 @@ def fit(
     Raises:
         DataError: the arrays are not examples, or do not fit the model. The message gives the fix.
     """
+    fitted = {}
     if not expected:
-        return {
-            name: _fit(part, None, scale, _place(where, name, parts), allow_missing) for name, part in parts.items()
-        }
+        for name, part in parts.items():
+            fitted[name] = _fit(part, None, scale, _place(where, name, parts), allow_missing)
+        return fitted
     if len(expected) == len(parts) == 1:
         (part,) = parts.values()
         return {expected[0].name: _fit(part, expected[0], scale, where)}
-    if parts.keys() != {each.name for each in expected}:
-        message = f"{where}: the model expects the inputs {first_names([each.name for each in expected])}"
+    names = [each.name for each in expected]
+    if parts.keys() != set(names):
+        message = f"{where}: the model expects the inputs {first_names(names)}"
         raise DataError(DataProblem.UNFIT, f"{message}; provide an .npz file or a dict with one named array per input")
-    return {each.name: _fit(parts[each.name], each, scale, _place(where, each.name, parts)) for each in expected}
+    for each in expected:
+        fitted[each.name] = _fit(parts[each.name], each, scale, _place(where, each.name, parts))
+    return fitted
 
 
 def _place(where: str, name: str, parts: dict[str, Array]) -> str:
@@ -92,18 +96,30 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
         x = _shaped(x, expected.shape, where)
         if expected.dtype == INT32:
             return FittedInput(_whole(x, expected, where), 0.0)
-    bounds = expected.range if expected else ()
-    takes_raw = bounds[1] > 1 if bounds else expected is not None and expected.scaling is Scaling.RAW
-    factor = scale or (_BYTE_SCALE if x.dtype == np.uint8 and not takes_raw else 1.0)
+    factor = scale or _default_scale(x, expected)
     if expected is None:
         return FittedInput(x, factor)
-    if bounds and not scale and factor != 1.0:
+    if expected.range and not scale and factor != 1.0:
         _check_bytes(x, where)
     sample = x[:: 1 + x.size // _SAMPLED].astype(np.float32) * np.float32(factor)
-    notes = _compare_range(sample, expected, where) if bounds else ()
-    if bounds:
+    notes: tuple[str, ...] = ()
+    if expected.range:
+        notes = _compare_range(sample, expected, where)
         _check_possible(x, factor, expected, where)
     return FittedInput(x, factor, notes or note_raw_units(sample, expected))
+
+
+def _default_scale(x: Array, expected: Input | None) -> float:
+    """Return the factor that maps bytes to the range 0 to 1; 1 for other types, or if the model takes raw values."""
+    if x.dtype != np.uint8:
+        return 1.0
+    if expected is None:
+        return _BYTE_SCALE
+    if expected.range:
+        takes_raw = expected.range[1] > 1
+    else:
+        takes_raw = expected.scaling is Scaling.RAW
+    return 1.0 if takes_raw else _BYTE_SCALE
 
 
 def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
@@ -111,12 +127,14 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
     fitting = reshape_examples(x, shape)
     if fitting is not None:
         return fitting
-    found, size = x.shape[1:], math.prod(shape)
+    found = x.shape[1:]
+    size = math.prod(shape)
     if math.prod(found) == size:
         remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
+    elif len(found) == 1 and found[0] > size:
+        remedy = "if a column is not a model input (such as a timestamp or a row number), list it in `ignore`"
     elif len(found) == 1:
-        more = "if a column is not a model input (such as a timestamp or a row number), list it in `ignore`"
-        remedy = more if found[0] > size else "add the missing values to each example"
+        remedy = "add the missing values to each example"
     else:
         remedy = "crop or resample the examples in the file, or set a processing function"
     raise DataError(DataProblem.UNFIT, f"{where}: examples have shape {found}, but the model expects {shape}; {remedy}")
@@ -176,7 +194,10 @@ def note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
     largest = int(sizes.argmax())
     if not (sizes[largest] > _LARGE or 0 < sizes[largest] < _SMALL):
         return ()
-    which = repr(expected.columns[largest]) if len(expected.columns) == len(sizes) else f"input {expected.name!r}"
+    if len(expected.columns) == len(sizes):
+        which = repr(expected.columns[largest])
+    else:
+        which = f"input {expected.name!r}"
     return (
         (
             f"{which} looks like raw units (values around {sizes[largest]:.3g}), and the model does not normalize "
@@ -201,8 +222,9 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     far = int((values > _FAR * largest).sum())
     if far > _PEAKS * np.count_nonzero(values):
         remedy = "set `scale` to the factor that converts your values to that range"
-        bytes_too = f" ({_BYTE_SCALE:.8f} for values from 0 to 255)" if (low, high) == (0, 1) else ""
-        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}{bytes_too}")
+        if (low, high) == (0, 1):
+            remedy += f" ({_BYTE_SCALE:.8f} for values from 0 to 255)"
+        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}")
     if low == 0 and np.count_nonzero(signed < -_BELOW * high) > _SHIFTED * signed.size:
         found = f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"
         remedy = "provide the raw values, without standardizing or centering them"
@@ -210,4 +232,6 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     if far:
         return (f"{found}; check the {far} values that are far out of range",)
     # This is only a note, because a sensor at rest is not an error.
-    return (f"{found}; check that the data uses the same unit",) if values.max() < largest / 50 else ()
+    if values.max() < largest / 50:
+        return (f"{found}; check that the data uses the same unit",)
+    return ()

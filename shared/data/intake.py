@@ -41,9 +41,13 @@ class Intake:
     """
 
     def __init__(self, config: DataConfig, where: str) -> None:
-        self.config, self.where = config, where
-        self.unusable = self._judged = self._lead = 0
-        self.is_full = self.owns_arrays = False
+        self.config = config
+        self.where = where
+        self.unusable = 0
+        self._judged = 0
+        self._lead = 0
+        self.is_full = False
+        self.owns_arrays = False
         self.notes: list[str] = []
         self._cause = ConfigError()
 
@@ -51,9 +55,13 @@ class Intake:
         """Count unusable examples."""
         self.unusable += count
         # A majority vote (Boyer and Moore) finds the main cause. Messages of one cause end with the same remedy.
-        self._lead += count if str(error)[-20:] == str(self._cause)[-20:] else -count
+        if str(error)[-20:] == str(self._cause)[-20:]:
+            self._lead += count
+        else:
+            self._lead -= count
         if self._lead < 0:
-            self._cause, self._lead = error.with_traceback(None), -self._lead
+            self._cause = error.with_traceback(None)
+            self._lead = -self._lead
 
     def surplus(self, examples: int, size: int) -> int:
         """Return how many of the oldest examples to leave out, if each takes ``size`` bytes.
@@ -74,7 +82,8 @@ class Intake:
         A ``final`` call starts a new count, for a step that changes the number of examples. ``excused`` of the
         skipped examples are no sign of a wrong setup.
         """
-        cause, skipped = self._cause, self.unusable - self._judged - excused
+        cause = self._cause
+        skipped = self.unusable - self._judged - excused
         if skipped > MOST_UNUSABLE * (usable + skipped):
             problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
             share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MOST_UNUSABLE:.0%}"

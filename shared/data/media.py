@@ -38,6 +38,8 @@ _SAMPLE: Final = 31
 """Headers that are read among the `_RECENT` files, to find the usual sample rate, bit depth and shape."""
 
 Shape = tuple[int, ...]
+_Entry = tuple[Path, int, int]
+"""A file's relative path, size and modification time."""
 
 
 def is_media(path: Path) -> bool:
@@ -45,7 +47,7 @@ def is_media(path: Path) -> bool:
     return path.suffix.lower() in IMAGES + AUDIO and not path.name.startswith(".")
 
 
-def listing(directory: Path) -> Iterator[tuple[Path, int, int]]:
+def listing(directory: Path) -> Iterator[_Entry]:
     """Yield the relative path, size and modification time of each file that is not hidden, in a fixed order.
 
     Raises:
@@ -78,62 +80,104 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
         ConfigError: There are no such files, too many are unusable, or the library is not installed.
         OSError: A directory cannot be read.
     """
-    config, found = intake.config, sorted(listing(directory), key=lambda entry: entry[2])
+    config = intake.config
+    found = sorted(listing(directory), key=lambda entry: entry[2])
     cache = Cache(config.cache, "model" if targets.card else "statistics")
     entries = [entry for entry in found if is_media(entry[0])]
     if not entries:
         message = f"{directory} is a directory without images, audio files or an example store"
         raise DataError(DataProblem.MISSING, f"{message}. Add examples to it, or set data.path to a file")
-    if others := [path for path, _, _ in found if not is_media(path)]:
+    others = [path for path, _, _ in found if not is_media(path)]
+    if others:
         intake.notes.append(f"ignored {len(others)} files that are not images or audio, such as {others[-1]}")
-    # A sample by hash rarely changes when a file is added.
-    sample = sorted((path for path, _, _ in entries[-_RECENT:]), key=key_of)[:_SAMPLE]
-    kind = usual((_Images if path.suffix.lower() in IMAGES else _Audio for path in sample), _Images)
-    decoder = kind(config, targets, [directory / path for path in sample])
-    unlabeled = sum(len(path.parts) == 1 for path, _, _ in entries)
-    labeled = targets.needed or (targets.card is None and unlabeled <= MOST_UNUSABLE * len(entries))
+    reader = _Reader(directory, entries, intake, targets, cache)
+    content = functions.join(reader.newest_first(), intake, targets)
+    return content.map(lambda part: part[::-1])
 
-    def parts(entry: tuple[Path, int, int]) -> Iterator[dict[str, Array]]:
-        path = directory / entry[0]
-        if labeled and path.parent == directory:
-            raise ConfigError(f"{path} has no class. Move it into a subdirectory named after its class")
-        for number in itertools.count():
-            decode = partial(_decode, decoder, path, number)
-            # A WAV file is smaller than its copy, and as fast to read.
-            part = decode() if path.suffix.lower() == ".wav" else cache.get(entry, (decoder.form, number), decode)
-            if "error" in part:
-                raise ConfigError(f"{path} cannot be decoded: {part['error']}. Replace or remove the file")
-            yield part
-            if not part.get("more"):
-                return
 
-    def newest_first() -> Iterator[SourcedBatch]:
+class _Reader:
+    """One reading of a directory's media files. ``entries`` lists them oldest first."""
+
+    def __init__(self, directory: Path, entries: list[_Entry], intake: Intake, targets: Targets, cache: Cache) -> None:
+        self._directory = directory
+        self._entries = entries
+        self._intake = intake
+        self._cache = cache
+        self._decoder = _choose_decoder(directory, entries, intake.config, targets)
+        labels = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
+        most_have_labels = len(entries) - len(labels) <= MOST_UNUSABLE * len(entries)
+        self._is_labeled = targets.needed or (targets.card is None and most_have_labels)
+        longest_label = max(map(len, labels), default=1)
+        self._label_dtype = f"U{longest_label}"
+
+    def newest_first(self) -> Iterator[SourcedBatch]:
+        """Yield examples until the memory is full, and count the files that cannot be used."""
+        intake = self._intake
         examples = files = padded = 0
-        for entry in reversed(entries):
+        for entry in reversed(self._entries):
             try:
-                for part in parts(entry):
-                    x, label = part["x"][::-1], np.array(entry[0].parts[0], dtype=widest)
-                    x = x[: len(x) - intake.surplus(examples + len(x), x[0].nbytes + labeled * label.nbytes)]
-                    examples, padded = examples + len(x), padded + bool(part.get("padded"))
-                    arrays = {config.x: x} | ({config.y: np.full(len(x), label)} if labeled else {})
-                    yield SourcedBatch(arrays, of_records([entry]).repeat(len(x)))
+                for part in self._parts(entry):
+                    batch = self._batch(entry, part["x"][::-1], held=examples)
+                    examples += len(batch.origins)
+                    if part.get("padded"):
+                        padded += 1
+                    yield batch
                     if intake.is_full:
                         break
                 files += 1
             except (ConfigError, OSError) as error:
                 # A recording probably has as many clips as the others.
                 clips = max(examples // max(files, 1), 1)
-                intake.skip(
-                    error if isinstance(error, ConfigError) else DataError(DataProblem.MISSING, str(error)), clips
-                )
+                cause = error if isinstance(error, ConfigError) else DataError(DataProblem.MISSING, str(error))
+                intake.skip(cause, clips)
             if intake.is_full:
                 break
-        cache.delete_unused()
+        self._cache.delete_unused()
         if padded:
             intake.notes.append(f"{padded} of {files} recordings are too short, and were padded with silence")
 
-    widest = f"U{max((len(path.parts[0]) for path, _, _ in entries if len(path.parts) > 1), default=1)}"
-    return functions.join(newest_first(), intake, targets).map(lambda part: part[::-1])
+    def _parts(self, entry: _Entry) -> Iterator[dict[str, Array]]:
+        path = self._directory / entry[0]
+        if self._is_labeled and path.parent == self._directory:
+            raise ConfigError(f"{path} has no class. Move it into a subdirectory named after its class")
+        for number in itertools.count():
+            decode = partial(_decode, self._decoder, path, number)
+            if path.suffix.lower() == ".wav":
+                # A WAV file is smaller than its copy, and as fast to read.
+                part = decode()
+            else:
+                part = self._cache.get(entry, (self._decoder.form, number), decode)
+            if "error" in part:
+                raise ConfigError(f"{path} cannot be decoded: {part['error']}. Replace or remove the file")
+            yield part
+            if not part.get("more"):
+                return
+
+    def _batch(self, entry: _Entry, x: Array, *, held: int) -> SourcedBatch:
+        """Return as many of a file's examples as fit into the memory, in addition to the ``held`` ones."""
+        config = self._intake.config
+        path, _, _ = entry
+        label = np.array(path.parts[0], dtype=self._label_dtype)
+        example_bytes = x[0].nbytes
+        if self._is_labeled:
+            example_bytes += label.nbytes
+        surplus = self._intake.surplus(held + len(x), example_bytes)
+        x = x[: len(x) - surplus]
+        arrays = {config.x: x}
+        if self._is_labeled:
+            arrays[config.y] = np.full(len(x), label)
+        return SourcedBatch(arrays, of_records([entry]).repeat(len(x)))
+
+
+def _choose_decoder(directory: Path, entries: list[_Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
+    recent = [path for path, _, _ in entries[-_RECENT:]]
+    # A sample by hash rarely changes when a file is added.
+    recent.sort(key=key_of)
+    sample = [directory / path for path in recent[:_SAMPLE]]
+    are_images = [path.suffix.lower() in IMAGES for path in sample]
+    if usual(are_images, default=True):
+        return _Images(config, targets, sample)
+    return _Audio(config, targets, sample)
 
 
 def _decode(decoder: _Images | _Audio, path: Path, number: int) -> dict[str, Array]:
@@ -155,13 +199,20 @@ def _usual_header(read_header: Callable[[Path], Shape], sample: list[Path], fiel
     for path in sample:
         with suppress(Exception):
             headers.append(read_header(path))
-    return tuple(usual((each[field] for each in headers), 1) for field in range(fields))
+    most_frequent = []
+    for field in range(fields):
+        values = [header[field] for header in headers]
+        most_frequent.append(usual(values, default=1))
+    return tuple(most_frequent)
 
 
 def _wanted_shape(config: DataConfig, targets: Targets) -> Shape:
     """Return the configured shape of an example, or else the model's; nothing if the files decide."""
-    inputs = targets.card.inputs if targets.card and not config.processing else ()
-    return config.shape or (inputs[0].shape if inputs else ())
+    if config.shape:
+        return config.shape
+    if targets.card and targets.card.inputs and not config.processing:
+        return targets.card.inputs[0].shape
+    return ()
 
 
 class _Images:
@@ -170,15 +221,23 @@ class _Images:
     def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("images", "PIL", purpose="a directory of images")
         shape = _wanted_shape(config, targets)
-        shape = (*shape, 1) if len(shape) == 2 else shape
+        if len(shape) == 2:
+            shape = (*shape, 1)
         self._channels_first = len(shape) == 3 and shape[0] in _MODES and shape[2] not in _MODES
-        shape = (*shape[1:], shape[0]) if self._channels_first else shape
-        self._shape: Shape = shape if len(shape) == 3 and shape[2] in _MODES else ()
+        if self._channels_first:
+            shape = (*shape[1:], shape[0])
+        self._shape: Shape = ()
+        if len(shape) == 3 and shape[2] in _MODES:
+            self._shape = shape
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Images need [height, width, 1, 3 or 4 channels]")
         self._is_preview = targets.card is None and not config.processing and not config.shape
-        self._is_deep, *size, channels = _usual_header(self._header, sample, 4)
-        self._shape = self._shape or (*(min(each, _PREVIEW) if self._is_preview else each for each in size), channels)
+        self._is_deep, height, width, channels = _usual_header(self._header, sample, 4)
+        if self._is_preview:
+            height = min(height, _PREVIEW)
+            width = min(width, _PREVIEW)
+        if not self._shape:
+            self._shape = height, width, channels
         self.form = self._shape, self._channels_first, self._is_deep, self._is_preview
 
     @staticmethod
@@ -188,8 +247,12 @@ class _Images:
         with Image.open(path, formats=_DECODERS) as image:
             # The method of a PNG image would decode it.
             is_turned = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1) > 4
-            size = image.size if is_turned else image.size[::-1]
-            return image.mode[0] in "IF", *size, 1 if Image.getmodebase(image.mode) == "L" else 3
+            width, height = image.size
+            if is_turned:
+                width, height = height, width
+            is_deep = image.mode[0] in "IF"
+            channels = 1 if Image.getmodebase(image.mode) == "L" else 3
+            return is_deep, height, width, channels
 
     def decode(self, path: Path, _: int) -> dict[str, Array]:
         """Return as ``x`` a batch of one image: uint8, or float32 for gray images of more than eight bits."""
@@ -197,17 +260,22 @@ class _Images:
 
         with Image.open(path, formats=_DECODERS) as opened:
             # Converting these to bytes would clip them at 255.
-            if (is_deep := opened.mode[0] in "IF") != self._is_deep:
+            is_deep = opened.mode[0] in "IF"
+            if is_deep != self._is_deep:
                 raise ConfigError(f"{path} has a different bit depth than the other images. Convert them to one depth")
             image = ImageOps.exif_transpose(opened)
         height, width, channels = self._shape
         # Without averaging, a preview has the same pixel statistics as the image.
         resample = Image.Resampling.NEAREST if self._is_preview else Image.Resampling.BILINEAR
         # Pillow warns if it drops a palette's transparency in one step.
-        image = image.convert("RGBA") if image.mode == "P" else image
-        image = image.convert("F" if is_deep else _MODES[channels]).resize((width, height), resample)
+        if image.mode == "P":
+            image = image.convert("RGBA")
+        mode = "F" if is_deep else _MODES[channels]
+        image = image.convert(mode).resize((width, height), resample)
         pixels = np.broadcast_to(np.asarray(image).reshape(1, height, width, -1), (1, *self._shape))
-        return {"x": np.moveaxis(pixels, -1, 1) if self._channels_first else pixels}
+        if self._channels_first:
+            pixels = np.moveaxis(pixels, -1, 1)
+        return {"x": pixels}
 
 
 class _Audio:
@@ -216,13 +284,17 @@ class _Audio:
     def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("audio", "soundfile", purpose="a directory of audio files")
         shape = _wanted_shape(config, targets)
-        shape = (*shape, 1) if len(shape) == 1 else shape
+        if len(shape) == 1:
+            shape = (*shape, 1)
         self._channels_first = len(shape) == 2 and shape[0] < shape[1]
-        self._shape: Shape = () if len(shape) != 2 else shape[::-1] if self._channels_first else shape
+        if self._channels_first:
+            shape = shape[::-1]
+        self._shape: Shape = shape if len(shape) == 2 else ()
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Audio needs [samples] or [samples, channels]")
         rate, frames, channels = _usual_header(self._header, sample, 3)
-        self._rate, self._shape = config.sample_rate or rate, self._shape or (frames, channels)
+        self._rate = config.sample_rate or rate
+        self._shape = self._shape or (frames, channels)
         self.form = self._shape, self._channels_first, self._rate
 
     @staticmethod
@@ -256,7 +328,8 @@ class _Audio:
         if samples.shape[1] != channels:
             message = f"{path}: expected {channels} channels, found {samples.shape[1]}"
             raise DataError(DataProblem.UNFIT, f"{message}. If data.processing computes features, set data.shape")
-        if padded := len(samples) < length:
+        padded = len(samples) < length
+        if padded:
             samples = np.pad(samples, ((0, length - len(samples)), (0, 0)))
         clips = samples[: len(samples) // length * length].reshape(-1, length, channels)
         x = clips.transpose(0, 2, 1) if self._channels_first else clips

@@ -37,7 +37,8 @@ class OwnStatistics(NamedTuple):
 def measure(x: Array, series: Series | None) -> OwnStatistics:
     """Return robust statistics of one machine's examples, which have the shape (n, ..., channels)."""
     rows = x[:: 1 + x.size // _SAMPLED].reshape(-1, x.shape[-1])
-    mean, std = np.array([_moments(column.astype(np.float64)) for column in rows.T]).T
+    moments = [_moments(column.astype(np.float64)) for column in rows.T]
+    mean, std = np.array(moments).T
     # A constant channel has no deviation. A hundredth of its range, or of its size, then counts as one.
     if series is None:
         fallback = np.where(mean == 0, 1.0, np.abs(mean) / 100)

@@ -26,11 +26,14 @@ class Reading:
     @contextmanager
     def timed(self) -> Iterator[None]:
         """Measure a reading, which may be part of another."""
-        origin, was_active, self.is_active = time.monotonic() - self.seconds, self.is_active, True
+        origin = time.monotonic() - self.seconds
+        was_active = self.is_active
+        self.is_active = True
         try:
             yield
         finally:
-            self.seconds, self.is_active = time.monotonic() - origin, was_active
+            self.seconds = time.monotonic() - origin
+            self.is_active = was_active
 
 
 READING: Final = Reading()

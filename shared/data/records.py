@@ -27,6 +27,7 @@ from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
 _PARQUET: Final = b"PAR1\x15", b"PAR1\0"
@@ -56,7 +57,9 @@ _Columns = dict[str, _Column]
 
 def is_records(path: Path) -> bool:
     """Return whether a path is a Parquet or JSON Lines file."""
-    head = files.head_of(path) if path.is_file() else b""
+    if not path.is_file():
+        return False
+    head = files.head_of(path)
     # Only the name is left if the first line is corrupt.
     by_name = bool(head) and not {".jsonl", ".ndjson"}.isdisjoint(path.suffixes)
     return by_name or head.startswith(_PARQUET) or _JSON_LINES.match(head) is not None
@@ -71,8 +74,9 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """
     layout = _read_layout(intake.config, path, targets)
     with closing(_batches(path, intake, layout.size)) as batches:
-        arranged = filter(None, (layout.arrange(each, intake) for each in batches))
-        return functions.join(arranged, intake, targets)._replace(columns=layout.scalars)
+        arranged = (layout.arrange(each, intake) for each in batches)
+        content = functions.join(filter(None, arranged), intake, targets)
+        return content._replace(columns=layout.scalars)
 
 
 def read_columns(config: DataConfig, path: Path, targets: Targets) -> tuple[str, ...]:
@@ -95,9 +99,11 @@ def _common(columns: _Columns) -> dict[str, Array]:
 
 def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
     """Return a fingerprint of each row; raise as `read`."""
-    batches = map(_common, _batches(path, Intake(config, str(path))))
-    found = [fingerprints.combine(map(_fingerprints, columns.values())) for columns in batches]
-    return np.concatenate([np.empty(0, dtype=np.uint32), *found])
+    found = [np.empty(0, dtype=np.uint32)]
+    for batch in _batches(path, Intake(config, str(path))):
+        columns = _common(batch).values()
+        found.append(fingerprints.combine(map(_fingerprints, columns)))
+    return np.concatenate(found)
 
 
 def _fingerprints(column: Array) -> Fingerprints:
@@ -117,53 +123,79 @@ class _Layout:
     """
 
     def __init__(self, first: dict[str, Array], config: DataConfig, targets: Targets, where: str) -> None:
-        self._config, self._where, card = config, where, targets.card
-        names = {name.casefold(): name for name in first}
-        labels = [names.get(name.casefold()) for name in targets.in_order(config.label_columns)]
-        has_lists = any(column.ndim > 1 for column in first.values())
-        if labels == [None] and config.y in first and (has_lists or len(first) == 2):
-            labels = [config.y]
-        self._labels = [name for name in labels if name is not None]
-        per_output = [name for name in first if name.startswith(f"{config.y}_") and (has_lists or targets.several)]
-        weights = [name for name in first if f"{name}_".startswith(f"{config.sample_weight}_")]
-        self._named = [name for name in (*per_output, *weights) if name not in self._labels]
-        if targets.needed and None in labels and not per_output:
-            raise ConfigError(
-                f"{where}: there is no column {config.label_columns[labels.index(None)]!r} (found "
-                f"{first_names(list(first))}); set `label` to the name of the label column"
-            )
-        self._inputs = [name for name in first if name not in (*self._labels, *self._named)]
-        self.scalars: tuple[str, ...] = ()
-        lists = [name for name in self._inputs if first[name].ndim > 1]
+        self._config = config
+        self._where = where
+        self._labels, self._named = self._find_targets(first, targets)
+        self._inputs = [name for name in first if name not in self._labels and name not in self._named]
         if not self._inputs:
             raise ConfigError(f"{where} has no columns other than {first_names(list(first))}")
+        self.scalars: tuple[str, ...] = ()
+        self._narrow_inputs(first, targets.card)
+        if self.scalars:
+            self.size: int = 4 * len(self.scalars)
+        else:
+            self.size = sum(_cell_bytes(first[name]) for name in self._inputs)
+
+    def _find_targets(self, first: dict[str, Array], targets: Targets) -> tuple[list[str], list[str]]:
+        """Return the label columns, and the columns that keep their names: targets by output, and sample weights."""
+        config = self._config
+        names = {name.casefold(): name for name in first}
+        matches = [names.get(name.casefold()) for name in targets.in_order(config.label_columns)]
+        has_lists = any(column.ndim > 1 for column in first.values())
+        if matches == [None] and config.y in first and (has_lists or len(first) == 2):
+            matches = [config.y]
+        per_output = []
+        if has_lists or targets.several:
+            per_output = [name for name in first if name.startswith(f"{config.y}_")]
+        if targets.needed and None in matches and not per_output:
+            missing = config.label_columns[matches.index(None)]
+            raise ConfigError(
+                f"{self._where}: there is no column {missing!r} (found {first_names(list(first))}); "
+                "set `label` to the name of the label column"
+            )
+        labels = [name for name in matches if name is not None]
+        weights = [name for name in first if f"{name}_".startswith(f"{config.sample_weight}_")]
+        named = [name for name in per_output + weights if name not in labels]
+        return labels, named
+
+    def _narrow_inputs(self, first: dict[str, Array], card: ModelCard | None) -> None:
+        """Keep only the input columns that the model takes, and set `scalars` if they are stacked."""
+        config = self._config
+        lists = [name for name in self._inputs if first[name].ndim > 1]
         if card and len(card.inputs) > 1:
-            self._inputs = [name for name in self._inputs if name in {each.name for each in card.inputs}]
+            expected = {each.name for each in card.inputs}
+            self._inputs = [name for name in self._inputs if name in expected]
         elif not lists:
-            order = in_model_order(self._inputs, card, where, processed=bool(config.processing))
+            order = in_model_order(self._inputs, card, self._where, processed=bool(config.processing))
             self._inputs = [self._inputs[index] for index in order]
             self.scalars = tuple(self._inputs)
-        elif len(self._inputs) > 1 and (card or config.x in lists):
-            if config.x not in lists:
-                raise ConfigError(
-                    f"{where}: the model takes one input, but the columns are {first_names(self._inputs)}. Set `x` to "
-                    "the column that holds the input"
-                )
+        elif config.x in lists:
             self._inputs = [config.x]
-        self.size = 4 * len(self.scalars) or sum(first[n][0].size * min(first[n].itemsize, 4) for n in self._inputs)
+        elif card and len(self._inputs) > 1:
+            raise ConfigError(
+                f"{self._where}: the model takes one input, but the columns are {first_names(self._inputs)}. "
+                "Set `x` to the column that holds the input"
+            )
 
     def arrange(self, columns: _Columns, intake: Intake) -> dict[str, Array] | None:
         """Return the usable rows of a batch by the names of an ``.npz``; None if there are none."""
         names = (*self._inputs, *self._labels, *self._named)
-        good = np.ones(len(next(iter(columns.values())).values), dtype=np.bool_)
+        first = next(iter(columns.values()))
+        good = np.ones(len(first.values), dtype=np.bool_)
         for name in names:
-            if odd := list(columns[name].odd if name in columns else range(len(good))):
+            if name in columns:
+                odd = list(columns[name].odd)
+            else:
+                odd = list(range(len(good)))
+            if odd:
                 found = f"the values or lists in column {name!r} are missing or differ in length or type"
                 remedy = f"Give them one shape. If the model does not need the column, set ignore = [{name!r}]"
                 intake.skip(ConfigError(f"{self._where}: {found}. {remedy}"), int(good[odd].sum()))
                 good[odd] = False
+        if not good.any():
+            return None
         try:
-            return self._arrange({name: columns[name].values[good] for name in names}) if good.any() else None
+            return self._arrange({name: columns[name].values[good] for name in names})
         except (ConfigError, ValueError) as error:
             intake.skip(ConfigError(str(error)), int(good.sum()))
             return None
@@ -175,8 +207,14 @@ class _Layout:
         elif len(inputs) == 1:
             inputs = {self._config.x: inputs[self._inputs[0]]}
         labels = [columns[name] for name in self._labels]
-        targets = {self._config.y: np.stack(labels, axis=1) if len(labels) > 1 else labels[0]} if labels else {}
-        return inputs | targets | {name: columns[name] for name in self._named}
+        targets = {}
+        if len(labels) > 1:
+            targets[self._config.y] = np.stack(labels, axis=1)
+        elif labels:
+            targets[self._config.y] = labels[0]
+        for name in self._named:
+            targets[name] = columns[name]
+        return inputs | targets
 
     def _numbers(self, name: str, column: Array) -> Array:
         if column.dtype.kind not in "biuf":
@@ -185,6 +223,11 @@ class _Layout:
             )
         with np.errstate(over="ignore"):
             return column.astype(np.float32) if column.dtype.itemsize > 4 else column
+
+
+def _cell_bytes(column: Array) -> int:
+    """Return the size of one cell once wider numbers have become float32."""
+    return int(column[0].size) * min(column.itemsize, 4)
 
 
 def _batches(path: Path, intake: Intake, size: int = 0) -> Generator[_Columns]:
@@ -196,7 +239,8 @@ def _batches(path: Path, intake: Intake, size: int = 0) -> Generator[_Columns]:
 
 def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
     start = intake.surplus(files.count_lines(path), size) if size else 0
-    rows, characters = [], 0
+    rows = []
+    characters = 0
     with files.text_of(path) as text:
         for number, line in itertools.islice(read_lines(text), start, None):
             try:
@@ -212,40 +256,60 @@ def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[
                 intake.notes.append(f"line {number} is incomplete and was skipped")
             if characters > BLOCK_VALUES and len(rows) >= _FEWEST_ROWS:
                 yield _json_columns(rows, ignored)
-                rows, characters = [], 0
+                rows = []
+                characters = 0
     yield _json_columns(rows, ignored)
 
 
 def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
-    return {
-        name: _stack([row.get(name) for row in rows])._replace(is_stray=count <= MOST_UNUSABLE * len(rows))
-        for name, count in Counter(key for row in rows for key in row).items()
-        if name.casefold() not in ignored
-    }
+    key_counts = Counter(itertools.chain.from_iterable(rows))
+    columns = {}
+    for name, count in key_counts.items():
+        if name.casefold() not in ignored:
+            column = _stack([row.get(name) for row in rows])
+            columns[name] = column._replace(is_stray=count <= MOST_UNUSABLE * len(rows))
+    return columns
 
 
 def _stack(cells: list[Any], dtype: Any = None) -> _Column:
     """Return cells as one array of their usual shape and type."""
-
-    def convert(cell: Any) -> Array:
-        with suppress(ValueError, TypeError):
-            return np.array(cell, dtype)
-        return np.array(None)
-
-    def form(cell: Array) -> tuple[tuple[int, ...], str]:
-        return cell.shape, "f" if cell.dtype.kind in "biu" else cell.dtype.kind
-
     # No class name is longer, and one long text would widen all cells.
     cells = [cell[:101] if isinstance(cell, str) else cell for cell in cells]
-    if form(whole := convert(cells))[1] == "f":
+    whole = _to_array(cells, dtype)
+    if whole.dtype.kind in "biuf":
         return _Column(whole)
-    given = {row: convert(cell) for row, cell in enumerate(cells) if cell is not None}
-    shape, kind = usual(map(form, given.values()), ((), "f"))
-    good = {row: cell for row, cell in given.items() if form(cell) == (shape, kind)}
+
+    given = {row: _to_array(cell, dtype) for row, cell in enumerate(cells) if cell is not None}
+    shape, kind = usual(map(_form_of, given.values()), default=((), "f"))
+    good = {row: cell for row, cell in given.items() if _form_of(cell) == (shape, kind)}
     # A missing number becomes NaN, which statistics count. A missing string becomes empty.
-    absent = next(iter(good.values())) if shape else np.array("" if kind == "U" else np.nan)
-    odd = tuple(row for row in range(len(cells)) if row not in good and (shape or row in given))
-    return _Column(np.stack([good.get(row, absent) for row in range(len(cells))]), odd)
+    if shape:
+        filler = good[min(good)]
+    elif kind == "U":
+        filler = np.array("")
+    else:
+        filler = np.array(np.nan)
+    values = []
+    odd = []
+    for row in range(len(cells)):
+        values.append(good.get(row, filler))
+        is_missing_scalar = not shape and row not in given
+        if row not in good and not is_missing_scalar:
+            odd.append(row)
+    return _Column(np.stack(values), tuple(odd))
+
+
+def _to_array(value: Any, dtype: Any) -> Array:
+    with suppress(ValueError, TypeError):
+        return np.array(value, dtype)
+    return np.array(None)
+
+
+def _form_of(cell: Array) -> tuple[tuple[int, ...], str]:
+    """Return a cell's shape and the kind of its dtype. All numbers count as floats."""
+    if cell.dtype.kind in "biu":
+        return cell.shape, "f"
+    return cell.shape, cell.dtype.kind
 
 
 def _parquet(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
@@ -256,11 +320,15 @@ def _parquet(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterat
     with parquet.ParquetFile(path, buffer_size=1 << 16, pre_buffer=False) as file:
         names = file.schema_arrow.names
         names = [name for name in names if name.casefold() not in ignored and not _PANDAS_INDEX.fullmatch(name)]
-        start, end = intake.surplus(file.metadata.num_rows, size) if size else 0, 0
+        start = intake.surplus(file.metadata.num_rows, size) if size else 0
+        end = 0
         for group in range(file.num_row_groups):
-            at, end = end, end + file.metadata.row_group(group).num_rows
+            at = end
+            end += file.metadata.row_group(group).num_rows
+            if end <= start:
+                continue
             try:
-                for batch in file.iter_batches(_PARQUET_ROWS, [group], names, use_threads=False) if end > start else ():
+                for batch in file.iter_batches(_PARQUET_ROWS, [group], names, use_threads=False):
                     if at + len(batch) > start:
                         yield {name: _parquet_column(batch.column(name)) for name in names}
                     at += len(batch)
@@ -274,7 +342,8 @@ def _parquet_column(cells: Any) -> _Column:
     import pyarrow
     from pyarrow import types
 
-    column, shape = cells, [len(cells)]
+    column = cells
+    shape = [len(cells)]
     while types.is_list(column.type) or types.is_large_list(column.type) or types.is_fixed_size_list(column.type):
         lengths = column.value_lengths().unique().to_pylist()
         shape.append(lengths[0] if len(lengths) == 1 else 0)

@@ -113,7 +113,8 @@ class SensorConfig:
     def find_mismatch(self, units: Mapping[str, str]) -> str:
         """Return why these settings cannot supply a model's channels in these units, or an empty string."""
         for name, unit in units.items():
-            source, setting = self.channels.get(name), f"data.sensors.channels.{name}"
+            source = self.channels.get(name)
+            setting = f"data.sensors.channels.{name}"
             # A log has defaults for everything.
             if self.broker is None and (source is None or not source.unit):
                 continue

@@ -27,8 +27,11 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     with files.data_errors(path):
         if store.is_store(path):
             return functions.join(store.batches(path, intake), intake, targets)
-        reader = media.read if path.is_dir() else records.read if records.is_records(path) else files.read
-        return reader(intake, path, targets)
+        if path.is_dir():
+            return media.read(intake, path, targets)
+        if records.is_records(path):
+            return records.read(intake, path, targets)
+        return files.read(intake, path, targets)
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
@@ -49,12 +52,14 @@ def name_classes(card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
         return card
     names: set[str] = set()
     for path in paths:
-        with suppress(OSError):
-            names |= media.class_names(path) if path else set()
+        if path is not None:
+            with suppress(OSError):
+                names |= media.class_names(path)
     if len(names) != card.classes or any(name.isdecimal() or len(name) > 100 for name in names):
         return card
     named = replace(card.output, class_names=tuple(sorted(names)))
-    return replace(card, outputs=tuple(named if each is card.output else each for each in card.outputs))
+    outputs = tuple(named if each is card.output else each for each in card.outputs)
+    return replace(card, outputs=outputs)
 
 
 def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
@@ -88,7 +93,11 @@ def _stamp(path: Path) -> object:
         if store.is_store(path):
             return store.stamp(path)
         if path.is_dir():
-            return sum(hash((entry, os.access(path / entry[0], os.R_OK))) for entry in media.listing(path))
+            total = 0
+            for entry in media.listing(path):
+                is_readable = os.access(path / entry[0], os.R_OK)
+                total += hash((entry, is_readable))
+            return total
         status = path.stat()
     except (OSError, DataError) as error:
         return str(error)

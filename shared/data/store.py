@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import numpy as np
@@ -42,6 +42,16 @@ _LONGEST_GAP: Final = 100_000
 """Ids that are tried in vain after which no more examples are expected."""
 
 
+class _Example(NamedTuple):
+    """A stored example. Its ``record`` is its id and the time at which it was added."""
+
+    arrays: dict[str, Array]
+    record: tuple[int, float]
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: array.shape for name, array in self.arrays.items()}
+
+
 def is_store(path: Path) -> bool:
     """Return whether a path is the directory of an example store."""
     # Unlike the method of `Path`, this raises nothing if the directory may not be entered.
@@ -50,7 +60,8 @@ def is_store(path: Path) -> bool:
 
 def pack(example: Mapping[str, Array]) -> bytes:
     """Encode the named arrays of one example, with their dtypes and shapes."""
-    packed: bytes = msgpack.packb({name: (a.dtype.str, a.shape, a.tobytes()) for name, a in example.items()})
+    parts = {name: (array.dtype.str, array.shape, array.tobytes()) for name, array in example.items()}
+    packed: bytes = msgpack.packb(parts)
     return packed
 
 
@@ -81,33 +92,45 @@ def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
         oldest = oldest_kept(connection)
         [(end,)] = connection.execute("SELECT max(id) FROM examples WHERE +time >= ?", (oldest,)).fetchall()
         query = "SELECT id, time, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
-        last, found, count = 0, 0, 1
+        last = 0
+        last_intact = 0
+        count = 1
         corrupt = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
-        while last < min(end or 0, found + _LONGEST_GAP):
+        while last < min(end or 0, last_intact + _LONGEST_GAP):
             try:
                 rows = connection.execute(query, (last, end, oldest, count)).fetchall()
             except sqlite3.DatabaseError as error:
                 if getattr(error, "sqlite_errorname", "") != "SQLITE_CORRUPT":
                     raise
                 # Single steps find the end of a corrupt page.
-                rows, count = [(last + 1, 0, b"")] * (count == 1), 1
-            else:
+                if count == 1:
+                    last += 1
+                    intake.skip(corrupt)
+                count = 1
+                continue
+            if not rows:
                 # A corrupt id ends a query early.
-                last += not rows
+                last += 1
             examples = []
             for number, added, packed in rows:
                 last = max(number, last + 1)
                 try:
-                    examples.append((unpack(packed), (number, added)))
-                    found, count = last, min(count + 1, 1 + _BATCH_BYTES // len(packed))
+                    examples.append(_Example(unpack(packed), (number, added)))
+                    last_intact = last
+                    count = min(count + 1, 1 + _BATCH_BYTES // len(packed))
                 except ValueError:
                     intake.skip(corrupt)
-            for form, group in itertools.groupby(examples, lambda each: {key: a.shape for key, a in each[0].items()}):
-                alike, records = zip(*group, strict=True)
-                arrays = {name: np.stack([each[name] for each in alike]) for name in form}
-                yield SourcedBatch(arrays, of_records(records))
+            for _, alike in itertools.groupby(examples, _Example.shapes):
+                yield _stack(list(alike))
     if not last:
         raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
+
+
+def _stack(examples: list[_Example]) -> SourcedBatch:
+    arrays = {}
+    for name in examples[0].arrays:
+        arrays[name] = np.stack([each.arrays[name] for each in examples])
+    return SourcedBatch(arrays, of_records(each.record for each in examples))
 
 
 def stamp(directory: Path) -> tuple[Any, ...]:
@@ -147,10 +170,12 @@ def _reading(directory: Path) -> Iterator[sqlite3.Connection]:
                 raise DataError(DataProblem.UNREADABLE, f"{message}. Use the same FleetFed in the application")
             yield connection
     except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
-        problem, remedy = DataProblem.UNREADABLE, "If the store is corrupt, rename the directory"
+        problem = DataProblem.UNREADABLE
+        remedy = "If the store is corrupt, rename the directory"
         match getattr(error, "sqlite_errorname", ""):
             case "SQLITE_CANTOPEN":
-                problem, remedy = DataProblem.MISSING, f"Give this user read access to {FILE}"
+                problem = DataProblem.MISSING
+                remedy = f"Give this user read access to {FILE}"
             case "SQLITE_READONLY_ROLLBACK":
                 remedy = "The application was interrupted while it wrote. Start it again, which repairs the store"
         raise DataError(problem, f"{directory}: the examples cannot be read: {error}. {remedy}") from error

@@ -44,15 +44,26 @@ class Targets:
 
     def __init__(self, card: ModelCard | None = None, output: Output | None = None) -> None:
         self.card = card
-        self._output = output or (card.output if card else None)
-        outputs = (output,) if output else card.outputs if card else ()
+        self._output = output
+        outputs: tuple[Output, ...] = ()
+        if output is not None:
+            outputs = (output,)
+        elif card is not None:
+            self._output = card.output
+            outputs = card.outputs
         self.outputs = [each for each in outputs if each.target_shape is not None]
         self.several = len(outputs) > 1
-        self.names = list(self._output.class_names) if self._output else []
         self.notes: list[str] = []
-        self._classes = self._output.classes if self._output else _MOST_LABELS
-        self._ignored = self._output.ignore_class if self._output else None
-        self.of_new_classes = self._one_too_high = 0
+        self.of_new_classes = 0
+        self._one_too_high = 0
+
+        self.names: list[str] = []
+        self._classes = _MOST_LABELS
+        self._ignored: int | None = None
+        if self._output is not None:
+            self.names = list(self._output.class_names)
+            self._classes = self._output.classes
+            self._ignored = self._output.ignore_class
         self._numbers = {name.strip().casefold(): number for number, name in enumerate(self.names)}
 
     @property
@@ -84,19 +95,19 @@ class Targets:
         if value != value or not value.is_integer():
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
         if not 0 <= value < self._classes and value != self._ignored:
-            self._one_too_high += count * (value == self._classes)
-            remedy = remedy or (
-                "if your labels start at 1, subtract 1 from each"
-                if value == self._classes
-                else "correct it, or remove the example"
-            )
+            advice = "correct it, or remove the example"
+            if value == self._classes:
+                self._one_too_high += count
+                advice = "if your labels start at 1, subtract 1 from each"
+            remedy = remedy or advice
             raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
 
     def _named(self, text: str, count: int) -> int:
         number = self._numbers.get(text.casefold())
         if number is None and text and self.card is None and len(self.names) < _MOST_LABELS:
-            number = self._numbers[text.casefold()] = len(self.names)
+            number = len(self.names)
+            self._numbers[text.casefold()] = number
             self.names.append(text)
         if number is not None:
             return number
@@ -142,12 +153,17 @@ class Targets:
                 message = f"{where}: the data has one target, but the model has the outputs"
                 names = first_names([each.name for each in self.outputs])
                 raise DataError(DataProblem.UNFIT, f"{message} {names}; use an .npz file with an array y_NAME for each")
-            own = {each.name: Targets(self.card, each) for each in self.outputs}
-            return join({name: own[name].fit(part_of(y, name), examples, f"{where}: {name}") for name in own})
+            parts = {}
+            for output in self.outputs:
+                own = Targets(self.card, output)
+                parts[output.name] = own.fit(part_of(y, output.name), examples, f"{where}: {output.name}")
+            return join(parts)
         if y.dtype == object and any(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.
             y = y.astype(str)
-        return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
+        if self.of_classes:
+            return self._as_classes(y, where)
+        return self._as_numbers(y, where)
 
     def _uses(self, y: Array, where: str) -> bool:
         """Return whether labels are targets. Those of an autoencoder may only mark the examples, such as anomalies."""
@@ -169,20 +185,27 @@ class Targets:
         if y.dtype.names:
             fields = [(each.name, each.target_dtype, each.target_shape) for each in self.outputs]
             return np.dtype(fields) if fields else y.dtype
-        are_classes = self.of_classes if self.card else y.size and _are_below(y, _MOST_LABELS)
+        if self.card:
+            are_classes = self.of_classes
+        else:
+            are_classes = y.size > 0 and _are_below(y, _MOST_LABELS)
         return np.dtype(np.int32 if are_classes else np.float32)
 
     def _as_classes(self, y: Array, where: str) -> Array:
         """Convert numbers, class names or one-hot columns to class indices."""
-        shape = (self._output.target_shape if self._output else None) or ()
+        shape: tuple[int, ...] = ()
+        if self._output and self._output.target_shape:
+            shape = self._output.target_shape
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
         elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and self._is_one_hot(y, where):
-            y = np.concatenate([block.argmax(axis=-1).astype(np.min_scalar_type(y.shape[-1])) for block in blocks(y)])
+            index_type = np.min_scalar_type(y.shape[-1])
+            y = np.concatenate([block.argmax(axis=-1).astype(index_type) for block in blocks(y)])
         if y.dtype.kind == "b":
             y = y.view(np.int8)
         if self.card is None and y.dtype.kind in "iuf":
-            return check_finite(y, f"{where}: y") if y.ndim > 1 else _packed(check_finite(y, f"{where}: y"))
+            y = check_finite(y, f"{where}: y")
+            return y if y.ndim > 1 else _packed(y)
         if y.shape[1:] != shape or y.dtype.kind not in "iufUS":
             wanted = f"class indices of shape {shape} per example" if shape else "one class index per example"
             message = f"{where}: the labels have dtype {y.dtype} and shape {y.shape}, expected {wanted}"
@@ -190,19 +213,28 @@ class Targets:
         if y.dtype.kind in "iuf" and _are_below(y, self._classes, self._ignored):
             self._check_first_class(y, where)
             return y if shape else y.astype(np.int32, copy=False)
-        # Only distinct labels are looked at one by one.
-        distinct, first, places, counts = np.unique(y.ravel(), True, True, True)
-        numbers, message = np.full(len(distinct), np.nan), ""
+        return self._look_up_classes(y, where)
+
+    def _look_up_classes(self, y: Array, where: str) -> Array:
+        """Convert labels with `number`, which runs once for each distinct label."""
+        distinct, first, places, counts = np.unique(
+            y.ravel(), return_index=True, return_inverse=True, return_counts=True
+        )
+        numbers = np.full(len(distinct), np.nan)
+        message = ""
         for index, label in enumerate(distinct):
             text = label.decode("utf-8", "replace") if isinstance(label, bytes) else label
             try:
                 numbers[index] = self.number(text, count=counts[index])
             except ValueError as error:
-                message = message or f"{where}: example {int(first[index]) // math.prod(shape) + 1}: {error}"
+                if not message:
+                    example = int(first[index]) // math.prod(y.shape[1:])
+                    message = f"{where}: example {example + 1}: {error}"
         if message:
             self._check_first_class(numbers[places], where)
             raise ExamplesError(DataProblem.UNFIT, message, passes(numbers[places].reshape(y.shape), np.isfinite))
-        return (numbers.astype(np.int32) if self.card else _packed(numbers))[places].reshape(y.shape)
+        classes = numbers.astype(np.int32) if self.card else _packed(numbers)
+        return classes[places].reshape(y.shape)
 
     def _check_first_class(self, y: Array, where: str) -> None:
         """Reject labels that start at 1. Skipping the highest would leave all other examples in a wrong class."""
@@ -220,7 +252,8 @@ class Targets:
     def _as_numbers(self, y: Array, where: str) -> Array:
         """Return as many numbers for each example as the model's target has."""
         assert self._output is not None
-        shape, several = self._output.target_shape or (), self._output.task is Task.MULTI_LABEL
+        shape = self._output.target_shape or ()
+        several = self._output.task is Task.MULTI_LABEL
         found = reshape_examples(check_finite(y, f"{where}: y"), shape)
         if found is None:
             message = f"{where}: each example has labels of shape {y.shape[1:]}, but the model"
@@ -230,7 +263,10 @@ class Targets:
             wanted = "0 or 1 for each class" if several else "one number per model output"
             remedy = f"provide {wanted}. For a table, list all label columns in data.label"
             raise DataError(DataProblem.UNFIT, f"{message}'s output has shape {shape}; {remedy}")
-        if several and not (good := passes(found, _is_binary)).all():
+        if not several:
+            return found
+        good = passes(found, _is_binary)
+        if not good.all():
             wrong = int(np.argmin(good))
             message = f"{where}: example {wrong + 1}: the labels {found[wrong].ravel()[:6].tolist()} are not binary"
             remedy = "use 1 for each class that the example belongs to, and 0 for all others"
@@ -247,9 +283,10 @@ def _are_below(numbers: Array, limit: int, ignored: int | None = None) -> bool:
     """Return whether all numbers are integers from 0 to ``limit - 1``, or the ignored one."""
 
     def is_class(block: Array) -> Array:
-        return np.asarray(
-            (block >= 0) & (block < limit) & (block % 1 == 0) | (ignored is not None and block == ignored)
-        )
+        is_valid = (block >= 0) & (block < limit) & (block % 1 == 0)
+        if ignored is not None:
+            is_valid |= block == ignored
+        return np.asarray(is_valid)
 
     with np.errstate(invalid="ignore"):
         return bool(passes(numbers, is_class).all())

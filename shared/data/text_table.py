@@ -51,14 +51,21 @@ codecs.register_error("fleetfed-latin1", _as_latin1)
 def open_text(file: IO[bytes] | io.RawIOBase) -> TextIO:
     """Return the text of a file that is open at its beginning, in the encoding that its first bytes indicate."""
     buffered = io.BufferedReader(cast("io.RawIOBase", file))
-    begin = buffered.peek(4)[:4]
-    encoding = next((name for mark, name in _ENCODINGS if begin.startswith(mark)), "utf-8")
-    # Without a byte order mark, zeros next to the first two letters indicate UTF-16.
-    if [byte == 0 for byte in begin] == [False, True, False, True]:
-        encoding = "utf-16-le"
-    elif [byte == 0 for byte in begin] == [True, False, True, False]:
-        encoding = "utf-16-be"
+    encoding = _encoding_of(buffered.peek(4)[:4])
     return io.TextIOWrapper(buffered, encoding=encoding, errors="fleetfed-latin1")
+
+
+def _encoding_of(begin: bytes) -> str:
+    # Without a byte order mark, zeros next to the first two letters indicate UTF-16.
+    zeros = [byte == 0 for byte in begin]
+    if zeros == [False, True, False, True]:
+        return "utf-16-le"
+    if zeros == [True, False, True, False]:
+        return "utf-16-be"
+    for mark, name in _ENCODINGS:
+        if begin.startswith(mark):
+            return name
+    return "utf-8"
 
 
 def read_lines(text: TextIO) -> Iterator[tuple[int, str]]:
@@ -67,7 +74,8 @@ def read_lines(text: TextIO) -> Iterator[tuple[int, str]]:
         progress.advance()
         line = rest = text.readline(MAX_LINE)
         while len(rest) == MAX_LINE and not rest.endswith("\n"):
-            line, rest = "\0\n", text.readline(MAX_LINE)
+            line = "\0\n"
+            rest = text.readline(MAX_LINE)
         if not line:
             return
         if not line.isspace():
@@ -114,7 +122,8 @@ class TextTable:
             ConfigError: there are two.
         """
         found = [index for index, each in enumerate(self.names) if each == name]
-        found = found or [index for index, each in enumerate(self.names) if each.casefold() == name.casefold()]
+        if not found:
+            found = [index for index, each in enumerate(self.names) if each.casefold() == name.casefold()]
         if len(found) > 1:
             places = " and ".join(str(index + 1) for index in found)
             raise ConfigError(f"{self.where}: columns {places} have the same name, {name!r}; make the names unique")
@@ -129,9 +138,11 @@ class TextTable:
             on_error: called for a row that is torn or has more or fewer cells. By default, the error is raised.
             start: the number of lines to pass over.
         """
-        named = 0
+        named_rows_lead = 0
         for text, cells in self._records(itertools.islice(self._lines, start, None), on_error):
-            if not cells or _is_comment(cells[0]) or (not cells[0].strip() and not "".join(cells).strip()):
+            if not cells or _is_comment(cells[0]):
+                continue
+            if not cells[0].strip() and not "".join(cells).strip():
                 continue
             # Files that were joined have their header more than once.
             if cells[0].strip("\ufeff ") == self.names[0] and [cell.strip() for cell in cells[1:]] == self.names[1:]:
@@ -141,15 +152,21 @@ class TextTable:
                 del cells[-1]
             # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
             extra = len(cells) - len(self.names)
-            named += (extra == 1 and text.startswith('"') and text.count('"') < 2 * len(cells)) - (extra == 0)
-            if extra == (named > 0):
+            if extra == 0:
+                named_rows_lead -= 1
+            elif extra == 1 and text.startswith('"') and text.count('"') < 2 * len(cells):
+                named_rows_lead += 1
+            expected_extra = 1 if named_rows_lead > 0 else 0
+            if extra == expected_extra:
                 yield self._line, cells[extra:]
             elif self.is_truncated and extra <= 0:
                 self.drop_last_row()
             else:
                 counts = f"the number of values ({len(cells)}) does not match the number of columns ({len(self.names)})"
-                hint = ". If the first value is a row name, as in R, start the header with a separator"
-                on_error(self.error(self._line, f"{counts}; fix or remove the line{hint if extra == 1 else ''}"))
+                remedy = "fix or remove the line"
+                if extra == 1:
+                    remedy += ". If the first value is a row name, as in R, start the header with a separator"
+                on_error(self.error(self._line, f"{counts}; {remedy}"))
 
     def _records(
         self, lines: Iterator[tuple[int, str]], on_error: Callable[[ConfigError], None]
@@ -161,20 +178,26 @@ class TextTable:
         cells: list[str]
 
         def feed() -> Iterator[str]:
-            while len(taken) < _MOST_LINES and (line := again.popleft() if again else next(lines, None)):
+            while len(taken) < _MOST_LINES:
+                line = again.popleft() if again else next(lines, None)
+                if line is None:
+                    return
                 taken.append(line)
                 yield line[1]
 
         while True:
             taken.clear()
             try:
-                cells, wrong = next(self._reader(feed()), []), ""
+                cells = next(self._reader(feed()), [])
+                wrong = ""
             except csv.Error as error:
-                cells, wrong = [], str(error)
+                cells = []
+                wrong = str(error)
             if not taken:
                 return
             text = "".join(line for _, line in taken)
-            self._line, self._whole = taken[0][0], taken[0][1].endswith("\n")
+            self._line, first_line = taken[0]
+            self._whole = first_line.endswith("\n")
             # After a power cut some file systems hold zeros where the last lines were to be.
             if "\0" in text:
                 wrong = "the line is corrupt (null bytes) or too long"
@@ -196,8 +219,11 @@ class TextTable:
     def lines(self) -> Iterator[str]:
         """Yield the text of each row, without an unnamed first column: pandas numbers the rows again there."""
         for _, line in self._lines:
-            if not _is_comment(line):
-                yield (line if self.names[0] else line.partition(self.separator)[2]).strip()
+            if _is_comment(line):
+                continue
+            if not self.names[0]:
+                _, _, line = line.partition(self.separator)
+            yield line.strip()
 
     @property
     def is_truncated(self) -> bool:
@@ -220,7 +246,8 @@ class TextTable:
         told = ""
         for number, line in self._lines:
             # A logger whose first write was lost starts again after the zeros.
-            self._line, text = number, line.lstrip("\0").strip()
+            self._line = number
+            text = line.lstrip("\0").strip()
             if "\0" in (text or line):
                 unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
                 raise self.error(number, f"{unknown}. If the file is intact, {USE_FUNCTION}")
@@ -232,7 +259,8 @@ class TextTable:
                 continue
             names = text.lstrip("# ")
             self.separator = told or _separator(names)
-            found = [name.strip() for name in next(self._reader(iter([names])), [])]
+            cells: list[str] = next(self._reader(iter([names])), [])
+            found = [cell.strip() for cell in cells]
             # numpy writes its header as a comment.
             if text and (text[0] != "#" or key.casefold() in map(str.casefold, found)):
                 self.names = found
@@ -242,11 +270,15 @@ class TextTable:
         if self.column(key) is None:
             if all(map(_is_number, self.names)):
                 wanted = "found numbers instead of column names; add a header line"
-                raise self.error(self._line, f"{wanted} that includes {key!r}" if needed else wanted)
+                if needed:
+                    wanted += f" that includes {key!r}"
+                raise self.error(self._line, wanted)
             if not needed:
                 return
             missing = f"there is no column {key!r} (found {first_names(self.names)})"
-            raise self.error(self._line, f"{missing}; {remedy}" if remedy else missing)
+            if remedy:
+                missing += f"; {remedy}"
+            raise self.error(self._line, missing)
 
 
 def _is_comment(cell: str) -> bool:

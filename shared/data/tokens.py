@@ -42,8 +42,10 @@ def next_tokens(inputs: Mapping[str, Array], labels: Array | None, where: str) -
     tokens = inputs[token_input(inputs)].astype(np.int32)
     if labels is None:
         labels = np.where(inputs.get(MASK, True), tokens, IGNORED)
-    elif not (good := repeats_tokens(tokens, labels)).all():
-        found = f"{where}: example {int(np.argmin(good)) + 1}: the labels differ from the tokens"
-        remedy = f"this model shifts them itself, so provide the same tokens or {IGNORED}"
-        raise ExamplesError(DataProblem.UNFIT, f"{found}; {remedy}", good)
+    else:
+        good = repeats_tokens(tokens, labels)
+        if not good.all():
+            found = f"{where}: example {int(np.argmin(good)) + 1}: the labels differ from the tokens"
+            remedy = f"this model shifts them itself, so provide the same tokens or {IGNORED}"
+            raise ExamplesError(DataProblem.UNFIT, f"{found}; {remedy}", good)
     return np.pad(labels[:, 1:].astype(np.int32), ((0, 0), (0, 1)), constant_values=IGNORED)

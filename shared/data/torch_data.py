@@ -20,7 +20,9 @@ def is_dataset(value: object) -> bool:
 def from_tensor(value: Any) -> Any:
     """Return a PyTorch tensor as an array, and any other value as it is."""
     torch = sys.modules.get("torch")
-    return value.numpy(force=True) if torch is not None and torch.is_tensor(value) else value
+    if torch is not None and torch.is_tensor(value):
+        return value.numpy(force=True)
+    return value
 
 
 @contextmanager
@@ -41,8 +43,14 @@ def _read(source: Any) -> Iterator[Any]:
 
     if not isinstance(source, data.DataLoader):
         indexed = isinstance(source, Sized) and not isinstance(source, data.IterableDataset)
-        for example in (source[index] for index in range(len(source))) if indexed else source:
-            yield [*map(_with_batch_axis, example)] if isinstance(example, tuple | list) else _with_batch_axis(example)
+        examples = source
+        if indexed:
+            examples = (source[index] for index in range(len(source)))
+        for example in examples:
+            if isinstance(example, tuple | list):
+                yield [_with_batch_axis(part) for part in example]
+            else:
+                yield _with_batch_axis(example)
     elif source.batch_size and type(source.sampler) in (data.RandomSampler, data.SequentialSampler):
         # The trainer shuffles, and `drop_last` would drop the same examples in every round.
         yield from data.DataLoader(source.dataset, source.batch_size, collate_fn=source.collate_fn)

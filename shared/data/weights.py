@@ -23,23 +23,29 @@ def fit_weights(w: Array | None, card: ModelCard | None, where: str) -> Array | 
     """
     if w is None or card is None:
         return w
-    where, outputs = f"{where}: sample weights", {each.name: each for each in weight_feeds(card.outputs).values()}
+    where = f"{where}: sample weights"
+    outputs = {each.name: each for each in weight_feeds(card.outputs).values()}
     if not w.dtype.names:
         return _fit(w, list(outputs.values()), where)
-    if unknown := [name for name in w.dtype.names if name not in outputs]:
+    unknown = [name for name in w.dtype.names if name not in outputs]
+    if unknown:
         remedy = f"use the names {first_names(list(outputs))}" if len(outputs) > 1 else "provide a single array"
         raise DataError(DataProblem.UNFIT, f"{where}: the model has no output {unknown[0]!r} with a target; {remedy}")
     return join({name: _fit(w[name], [outputs[name]], f"{where} of {name}") for name in w.dtype.names})
 
 
 def _fit(w: Array, outputs: list[Output], where: str) -> Array:
-    if not (good := passes(check_finite(w, where), lambda block: block >= 0)).all():
+    good = passes(check_finite(w, where), lambda block: block >= 0)
+    if not good.all():
         message = f"{where}: example {int(np.argmin(good)) + 1} has a negative weight"
         raise ExamplesError(DataProblem.UNFIT, f"{message}; use 0 for an example that should not count", good)
     steps = {each.steps for each in outputs}
-    shapes = [(), *(steps - {()} if len(steps) == 1 else ())]
+    shapes: list[tuple[int, ...]] = [()]
+    if len(steps) == 1 and () not in steps:
+        shapes.extend(steps)
     for shape in shapes:
-        if (found := reshape_examples(w, shape)) is not None:
+        found = reshape_examples(w, shape)
+        if found is not None:
             return found.astype(np.float32, copy=False)
     message = f"{where} have shape {w.shape[1:]} per example, expected {' or '.join(map(str, shapes))}"
     raise DataError(DataProblem.UNFIT, f"{message}; provide one weight for each value of the loss, or for each example")

@@ -73,18 +73,26 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
     if card.series is None:
         problem = f"data.sensors is set, but model {card.name} describes no channels"
         raise DataError(DataProblem.UNFIT, f"{problem}. Publish a model from a description (docs/how-to/sensors.md)")
-    if config.sensors is not None and (problem := config.sensors.find_mismatch(card.series.units)):
-        raise DataError(DataProblem.UNFIT, problem)
-    logged = logs.read_log(config.path, config, card.series, skipped) if config.path else {}
+    if config.sensors is not None:
+        problem = config.sensors.find_mismatch(card.series.units)
+        if problem:
+            raise DataError(DataProblem.UNFIT, problem)
+    logged = {}
+    if config.path:
+        logged = logs.read_log(config.path, config, card.series, skipped)
     names = store.list_machines(config.readings) if config.readings else list(logged)
     if config.readings and config.sensors:
         # The owner may have added or removed the wildcard.
         names = [name for name in names if bool(name) == config.sensors.has_wildcard]
     fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
-    most = min(MOST_WINDOWS, max(fitting // max(len(names), 1), 1))
+    per_machine = fitting // max(len(names), 1)
+    most = min(MOST_WINDOWS, max(per_machine, 1))
     found = {}
     for name in names:
-        recording = store.read_recording(config.readings, name, card.series.units) if config.readings else logged[name]
+        if config.readings:
+            recording = store.read_recording(config.readings, name, card.series.units)
+        else:
+            recording = logged[name]
         found[name] = choose(recording, card, most, skipped)
     return found
 
@@ -94,13 +102,15 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
 
     A classifier gets the windows that lie within one label. Other models get none with an alarm or a fault.
     """
-    series, size = card.series, card.input_shape[0]
+    series = card.series
+    size = card.input_shape[0]
     assert series is not None
     grid = Grid(series, recording)
     rows = grid.recorded_rows(_MOST_VALUES // max(len(series.channels), 4))
     values = grid.values(rows)
     groups = _group_rows(rows, recording.stretches, card, series, skipped)
-    is_declared = groups >= (0 if card.classes else _DECLARED_NORMAL)
+    lowest_declared = 0 if card.classes else _DECLARED_NORMAL
+    is_declared = groups >= lowest_declared
     stuck_after = []
     for column in values.T:
         limit, is_stuck = find_stuck(column, size, is_declared)
@@ -139,7 +149,8 @@ def _group_rows(
                 skipped[LABELS, Cause.BAD_LABEL] += 1
         else:
             group = _DECLARED_NORMAL if stretch.is_normal else _LEFT_OUT
-        first, end = np.searchsorted(rows, [row_of(time, series.period) for time in stretch[:2]])
+        bounds = [row_of(stretch.since, series.period), row_of(stretch.before, series.period)]
+        first, end = np.searchsorted(rows, bounds)
         groups[first:end] = group
     return groups
 
@@ -175,7 +186,10 @@ def describe_skipped(skipped: Skipped) -> list[str]:
 def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, card: ModelCard) -> str:
     """Return why no machine has an example, and what to do."""
     assert card.series is not None
-    silent = [name for name in card.series.names if all(name in each.silent for each in machines.values())]
+    silent = []
+    for name in card.series.names:
+        if all(name in each.silent for each in machines.values()):
+            silent.append(name)
     if silent and config.path:
         remedy = "Set `field` or `topic` in data.sensors.channels, or use the channels' names in the log"
         return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"

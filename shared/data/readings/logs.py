@@ -63,7 +63,9 @@ class _Log:
     """Collects the last readings of a file. Labels are kept like a channel, as their numbers."""
 
     def __init__(self, path: Path, config: DataConfig, series: Series, skipped: Skipped) -> None:
-        self._series, self._skipped, self._most_bytes = series, skipped, config.readings_bytes
+        self._series = series
+        self._skipped = skipped
+        self._most_bytes = config.readings_bytes
         columns = _columns(path)
         self._sensor_column = _find(_SENSOR_COLUMNS, columns)
         self._label_column = _find(config.label_columns, columns)
@@ -117,7 +119,9 @@ class _Log:
         packed += _PACKED.pack(time, value)
         share = self._most_bytes // len(self._packed)
         # A long table has a label for each reading of every channel.
-        while len(packed) > (share if name == LABELS else share // len(self._sources)):
+        if name != LABELS:
+            share //= len(self._sources)
+        while len(packed) > share:
             del packed[: _PACKED.size]
             self._skipped[name, Cause.NOT_STORED] += 1
 
@@ -133,8 +137,10 @@ class _Log:
         """Return the stretches in which each label holds until the next one."""
         labels = labels[np.argsort(labels["time"], kind="stable")]
         changes = labels[np.diff(labels["value"], prepend=-1) != 0].tolist()
-        ends = [*(since for since, _ in changes[1:]), float(labels["time"][-1]) + self._series.period]
-        names, stretches = list(self._labels), []
+        ends = [since for since, _ in changes[1:]]
+        ends.append(float(labels["time"][-1]) + self._series.period)
+        names = list(self._labels)
+        stretches = []
         for (since, number), before in zip(changes, ends, strict=True):
             if number:
                 stretches.append(Stretch(since, before, names[int(number)]))
@@ -151,7 +157,8 @@ def _valid_value(record: dict[str, Any], channel: Channel, source: ChannelSource
 def _complete(name: str, source: ChannelSource, columns: Iterable[str]) -> ChannelSource:
     """Fill in the settings that the owner has omitted, from the usual names of columns."""
     source = replace(source, time=source.time or _find(_TIME_COLUMNS, columns))
-    if field := source.field or _find([name], columns):
+    field = source.field or _find([name], columns)
+    if field:
         return replace(source, field=field)
     if _find(_SENSOR_COLUMNS, columns):
         return replace(source, topic=source.topic or name, field=_find(_VALUE_COLUMNS, columns))
@@ -161,7 +168,10 @@ def _complete(name: str, source: ChannelSource, columns: Iterable[str]) -> Chann
 def _find(wanted: Sequence[str], columns: Iterable[str]) -> str:
     """Return the first of these columns that exists, ignoring case, or an empty string."""
     existing = {name.casefold(): name for name in columns}
-    return next((existing[name.casefold()] for name in wanted if name.casefold() in existing), "")
+    for name in wanted:
+        if name.casefold() in existing:
+            return existing[name.casefold()]
+    return ""
 
 
 def _columns(path: Path) -> dict[str, Any]:

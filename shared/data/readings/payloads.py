@@ -84,9 +84,14 @@ def parse(payload: bytes) -> list[Any]:
     except (ValueError, RecursionError):
         if text.startswith(("{", "[")):
             raise SkippedError(Cause.NOT_JSON) from None
-        return [_parse_influx(line) for line in _limited(text.splitlines())] if "=" in text else [text]
-    batch = document.get("metrics") if isinstance(document, dict) else None
-    return _limited(batch) if isinstance(batch, list) and batch else [document]
+        if "=" not in text:
+            return [text]
+        return [_parse_influx(line) for line in _limited(text.splitlines())]
+    if isinstance(document, dict):
+        batch = document.get("metrics")
+        if isinstance(batch, list) and batch:
+            return _limited(batch)
+    return [document]
 
 
 def _limited(batch: list[Any]) -> list[Any]:

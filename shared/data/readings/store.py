@@ -65,7 +65,9 @@ class ReadingStore:
     """
 
     def __init__(self, path: Path, units: Mapping[str, str], *, most_bytes: int) -> None:
-        self._path, self._units, self._most_bytes = path, units, most_bytes
+        self._path = path
+        self._units = units
+        self._most_bytes = most_bytes
         try:
             self._db = self._open()
         except WrongSchemaError:

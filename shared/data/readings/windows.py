@@ -49,7 +49,8 @@ class Grid:
         following = np.append(channel.first[1:], latest + 1)
         lengths = np.minimum(channel.last + 1, following) - channel.first
         is_recent = np.cumsum(lengths[::-1])[::-1] <= most
-        starts, lengths = channel.first[is_recent], lengths[is_recent].astype(np.intp)
+        starts = channel.first[is_recent]
+        lengths = lengths[is_recent].astype(np.intp)
         earlier = np.cumsum(lengths) - lengths
         rows: Rows = np.repeat(starts - earlier, lengths) + np.arange(lengths.sum())
         return rows
