@@ -118,25 +118,22 @@ def audit(
         logs = tuple(path for path in _DEFAULTS if path.exists())
     reports: dict[Path, AuditReport] = {}
     with tempfile.TemporaryDirectory() as copy:
-        for path, identity in (_download(operator, Path(copy)) if operator and not logs else _find(logs)).items():
+        if operator and not logs:
+            identities = _download(operator, Path(copy))
+        else:
+            identities = _find(logs)
+        for path, identity in identities.items():
             reports |= read_logs(path, identity, since=since or 0, wanted=wanted)
         if anchors is not None:
             reports = {path: check_anchor(path, report, anchors) for path, report in reports.items()}
-    reports = {Path(path.name) if path.is_relative_to(copy) else path: report for path, report in reports.items()}
-    entries = sorted((entry for report in reports.values() for entry in report.entries), key=lambda entry: entry.at)
+    reports = {_shown_path(path, copy): report for path, report in reports.items()}
+    entries: list[AuditEntry] = []
+    for report in reports.values():
+        entries.extend(report.entries)
+    entries.sort(key=lambda entry: entry.at)
     tampered = any(report.problem for report in reports.values())
     if as_json:
-        checked = [
-            {
-                "log": path,
-                "entries": report.count,
-                "trimmed": report.trimmed,
-                "key": report.key,
-                "problem": report.problem,
-                "gaps": report.gaps,
-            }
-            for path, report in reports.items()
-        ]
+        checked = [_summary(path, report) for path, report in reports.items()]
         output.print_json({"entries": entries, "logs": checked})
         return int(tampered)
     if not verify:
@@ -144,8 +141,25 @@ def audit(
         output.table(columns, map(_cells, entries), empty="no entries", spare=("result",))
     for path, report in reports.items():
         if verify or report.problem:
-            click.secho(console.printable(_verdict(path, report)), fg="red" if report.problem else None, err=not verify)
+            color = "red" if report.problem else None
+            click.secho(console.printable(_verdict(path, report)), fg=color, err=not verify)
     return int(tampered)
+
+
+def _shown_path(path: Path, downloads: str) -> Path:
+    """Return only the name of a downloaded log, because its directory is temporary."""
+    return Path(path.name) if path.is_relative_to(downloads) else path
+
+
+def _summary(path: Path, report: AuditReport) -> dict[str, object]:
+    return {
+        "log": path,
+        "entries": report.count,
+        "trimmed": report.trimmed,
+        "key": report.key,
+        "problem": report.problem,
+        "gaps": report.gaps,
+    }
 
 
 def _cells(entry: AuditEntry) -> tuple[object, ...]:

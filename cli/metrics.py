@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -65,10 +66,24 @@ def _table(kind: str, rows: Mapping[str, Mapping[str, float | None]], *, counts:
     def cell(column: str, value: float | None) -> str:
         if value is None:
             return "-"
-        return f"{value:.0f}" if (counts or column in ("support", "devices")) and value % 1 == 0 else f"{value:.3f}"
+        is_count = counts or column in ("support", "devices")
+        if is_count and value % 1 == 0:
+            return f"{value:.0f}"
+        return f"{value:.3f}"
 
-    columns = list(dict.fromkeys(column for row in rows.values() for column in row))
+    columns = list(dict.fromkeys(chain.from_iterable(rows.values())))
     if not counts:
-        columns.sort(key=lambda name: list(Metric).index(Metric(name)) if name in set(Metric) else -1)
-    cells = ((name, *(cell(column, row.get(column)) for column in columns)) for name, row in rows.items())
-    output.table((kind, *(f"{column}>" for column in columns)), cells)
+        columns.sort(key=_column_rank)
+    lines = []
+    for name, row in rows.items():
+        cells = [cell(column, row.get(column)) for column in columns]
+        lines.append((name, *cells))
+    headings = [f"{column}>" for column in columns]
+    output.table((kind, *headings), lines)
+
+
+def _column_rank(name: str) -> int:
+    """Sort metrics in the order of their definition, after all other columns."""
+    if name in set(Metric):
+        return list(Metric).index(Metric(name))
+    return -1

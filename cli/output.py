@@ -113,16 +113,10 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int
     body = [[_cell(value) for value in row] for row in rows]
     names = [name.rstrip(">") for name in columns]
     wide = [max(map(cell_len, column)) for column in zip(names, *body, strict=True)]
-    shown = list(range(len(names)))
-    # A long cell is wrapped before a column is omitted: one device's label must not hide those of all others.
-    needed = [size if name.endswith(">") else min(size, _FOLDED) for name, size in zip(columns, wide, strict=True)]
-    for name in spare:
-        if sum(needed[each] + _GAP for each in shown) <= width:
-            break
-        shown.remove(names.index(name))
+    shown = _shown_columns(columns, wide, width, spare)
     # Only the widest cells are wrapped: narrowing all columns would break every id.
     texts = [index for index in shown if not columns[index].endswith(">")]
-    while texts and sum(wide[each] + _GAP for each in shown) > width:
+    while texts and _total_width(wide, shown) > width:
         widest = max(texts, key=lambda index: wide[index])
         if wide[widest] <= _NARROWEST:
             break
@@ -138,6 +132,28 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int
     for row in body:
         found.add_row(*(Text(row[index]) for index in shown))
     return found
+
+
+def _shown_columns(columns: Sequence[str], sizes: list[int], width: int, spare: Sequence[str]) -> list[int]:
+    """Return the indices of the columns that remain once enough spare ones are omitted."""
+    names = []
+    needed = []
+    for column, size in zip(columns, sizes, strict=True):
+        names.append(column.rstrip(">"))
+        # A long cell is wrapped before a column is omitted: one device's label must not hide those of all others.
+        if not column.endswith(">"):
+            size = min(size, _FOLDED)
+        needed.append(size)
+    shown = list(range(len(columns)))
+    for name in spare:
+        if _total_width(needed, shown) <= width:
+            break
+        shown.remove(names.index(name))
+    return shown
+
+
+def _total_width(sizes: list[int], shown: list[int]) -> int:
+    return sum(sizes[index] + _GAP for index in shown)
 
 
 _TIMES: Final = frozenset(

@@ -67,26 +67,32 @@ async def _fetch(client: ControlClient, query: ListCosts, groups: Sequence[str])
 def _print_table(group: str, result: CostPage) -> None:
     accuracy = result.metric == Metric.ACCURACY
     columns = (group, "updates>", "up>", "down>", "device CPU>", "server CPU>", "training>", "Wh>")
-    output.table(
-        (*columns, f"{result.prices.currency}>", "points gained>" if accuracy else "error reduction>"),
-        (
-            (
-                _name(row),
-                row.updates,
-                format_size(row.bytes_up),
-                format_size(row.bytes_down),
-                f"{row.device_processor_seconds:,.1f} s",
-                f"{row.server_processor_seconds:,.1f} s",
-                f"{row.training_seconds:,.1f} s",
-                f"{row.watt_hours:,.4f}",
-                "-" if row.money is None else f"{row.money:,.4f}",
-                "-" if row.gain is None else f"{100 * row.gain:+.2f}" if accuracy else f"{row.gain:+.4g}",
-            )
-            for row in (*result.rows, result.total)
-        ),
-        spare=("server CPU", "training", "updates"),
-    )
+    gain = "points gained>" if accuracy else "error reduction>"
+    rows = [_cells(row, accuracy=accuracy) for row in (*result.rows, result.total)]
+    output.table((*columns, f"{result.prices.currency}>", gain), rows, spare=("server CPU", "training", "updates"))
     print()
+
+
+def _cells(row: CostRow, *, accuracy: bool) -> tuple[object, ...]:
+    money = "-" if row.money is None else f"{row.money:,.4f}"
+    if row.gain is None:
+        gain = "-"
+    elif accuracy:
+        gain = f"{100 * row.gain:+.2f}"
+    else:
+        gain = f"{row.gain:+.4g}"
+    return (
+        _name(row),
+        row.updates,
+        format_size(row.bytes_up),
+        format_size(row.bytes_down),
+        f"{row.device_processor_seconds:,.1f} s",
+        f"{row.server_processor_seconds:,.1f} s",
+        f"{row.training_seconds:,.1f} s",
+        f"{row.watt_hours:,.4f}",
+        money,
+        gain,
+    )
 
 
 def _name(row: CostRow) -> object:
