@@ -233,15 +233,11 @@ def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: in
     labels = np.array(words[_LABELS:_MOMENTS], dtype=np.int64)
     end = _MOMENTS + (query.features + query.targets) * _PER_FEATURE
     rows = [words[at : at + _PER_FEATURE] for at in range(_MOMENTS, end, _PER_FEATURE)]
-    moments = [(row[0], _number(row[2:4]) - devices * _ZERO, _number(row[4:])) for row in rows]
-    spreads = [n * squares - total * total for n, total, squares in moments]
-    _require(min(spreads) >= 0, "a variance is negative")
+    mean, variance = _means_and_variances(rows, devices)
     counts = np.array([row[:2] for row in rows[: query.features]], dtype=np.int64)
     histogram = np.array(words[end:], dtype=np.int64).reshape(query.features, query.bins)
     _require(not query.bins or np.array_equal(histogram.sum(axis=1), counts[:, 0]), "a histogram has a wrong total")
     classes = max(len(np.trim_zeros(labels[:-1], "b")), len(query.class_names))
-    mean = np.array([total / (max(n, 1) * _UNIT) for n, total, _ in moments])
-    variance = np.array([each / (max(n, 1) * _UNIT) ** 2 for each, (n, _, _) in zip(spreads, moments, strict=True)])
     has_targets = all(row[0] for row in rows[query.features :])
     targets = slice(query.features, None) if has_targets else slice(0)
     return Statistics(
@@ -259,6 +255,24 @@ def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: in
         histogram=histogram,
         edges=_edges(query),
     )
+
+
+def _means_and_variances(
+    rows: Sequence[Sequence[int]], devices: int
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Decode the summed words of each feature or target. The arithmetic is exact until the final division."""
+    means = []
+    variances = []
+    for row in rows:
+        count = row[0]
+        total = _number(row[2:4]) - devices * _ZERO
+        squares = _number(row[4:])
+        spread = count * squares - total * total
+        _require(spread >= 0, "a variance is negative")
+        divisor = max(count, 1) * _UNIT
+        means.append(total / divisor)
+        variances.append(spread / divisor**2)
+    return np.array(means), np.array(variances)
 
 
 def _require(holds: bool, problem: str) -> None:

@@ -54,7 +54,8 @@ def measure(counts: Counts) -> Measurement:
 
 
 def _measure_classes(counts: Counts) -> Measurement:
-    query, cells = counts.query, counts.cells
+    query = counts.query
+    cells = counts.cells
     # Noisy counts are added before they are limited to 0. Otherwise, the noise in empty cells would not cancel out.
     if query.has_matrix:
         sums = cells.diagonal(), cells.sum(axis=1), cells.sum(axis=0)
@@ -67,23 +68,38 @@ def _measure_classes(counts: Counts) -> Measurement:
         Metric.F1: _ratio(2 * right, actual + predicted),
         Metric.IOU: _ratio(right, actual + predicted - right),
     }
-    averaged = (np.arange(2) == 1) & (actual > 0) if query.is_binary else actual + predicted > 0
-    values = {name: np.nan_to_num(column[averaged]).mean() for name, column in columns.items() if averaged.any()}
+    if query.is_binary:
+        is_positive_class = np.arange(2) == 1
+        averaged = is_positive_class & (actual > 0)
+    else:
+        averaged = actual + predicted > 0
+    values = {}
+    if averaged.any():
+        for name, column in columns.items():
+            values[name] = np.nan_to_num(column[averaged]).mean()
     if query.curves:
-        areas = columns[Metric.AUC] = np.resize(_areas(counts.histograms), query.classes)
+        areas = np.resize(_areas(counts.histograms), query.classes)
+        columns[Metric.AUC] = areas
         if not np.isnan(areas).all():
             values[Metric.AUC] = np.nanmean(areas)
     if query.has_matrix and actual.any():
         values[Metric.ACCURACY] = min(right.sum() / actual.sum(), 1.0)
     unit = max(actual.sum(), counts.noise) if counts.noise else 1.0
+    per_class = {"support": _nan_as_none(actual / unit)}
+    for name, column in columns.items():
+        per_class[str(name)] = _nan_as_none(column)
+    matrix = []
+    if query.has_matrix:
+        matrix = (np.maximum(cells, 0) / unit).tolist()
     return Measurement(
         values={str(name): float(value) for name, value in values.items()},
-        per_class={
-            str(name): tuple(None if math.isnan(value) else value for value in column.tolist())
-            for name, column in {"support": actual / unit, **columns}.items()
-        },
-        matrix=tuple(map(tuple, (np.maximum(cells, 0) / unit).tolist())) if query.has_matrix else (),
+        per_class=per_class,
+        matrix=tuple(map(tuple, matrix)),
     )
+
+
+def _nan_as_none(column: Numbers) -> tuple[float | None, ...]:
+    return tuple(None if math.isnan(value) else value for value in column.tolist())
 
 
 def _areas(histograms: Numbers) -> Numbers:

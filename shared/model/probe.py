@@ -27,7 +27,11 @@ def probe(file: Path, card: ModelCard) -> None:
         ConfigError: the runtime reports an error, or the file does not match the card.
     """
     x = random_examples(card, card.batch)
-    y = join({each.name: np.zeros((card.batch, *(each.target_shape or ())), np.int32) for each in card.outputs})
+    targets = {}
+    for output in card.outputs:
+        shape = output.target_shape or ()
+        targets[output.name] = np.zeros((card.batch, *shape), np.int32)
+    y = join(targets)
     order = np.arange(card.batch)
     calls = {
         "infer": lambda model: model.infer(x),
@@ -39,7 +43,8 @@ def probe(file: Path, card: ModelCard) -> None:
     }
     if card.features:
         calls["base or head"] = lambda model: model.infer(model.after_base(x))
-    for name in INFERENCE if card.signatures == INFERENCE else calls:
+    names = INFERENCE if card.signatures == INFERENCE else tuple(calls)
+    for name in names:
         # An interpreter keeps memory for every graph that it ran.
         with Model(file, card) as model:
             try:

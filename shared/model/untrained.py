@@ -28,27 +28,38 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
     """
     weights = read_weights(file, card.table)
     widths = {output.shape[-1] for output in card.outputs if output.shape}
-    tensors = {
-        slot.name: weights[part].reshape(slot.shape)
-        for slot, part in zip(card.tensors, card.table.splits(), strict=True)
-    }
+    tensors = {}
+    for slot, part in zip(card.tensors, card.table.splits(), strict=True):
+        tensors[slot.name] = weights[part].reshape(slot.shape)
     if card.classes:
         widths.add(card.classes)
-    # A Flower client's arrays have numbers instead of names.
-    biases = [
-        values
-        for name, values in tensors.items()
-        if name.endswith(("bias", "beta")) or (_UNNAMED.fullmatch(name) and values.ndim == 1)
-    ]
-    # Most initializers start a bias at zero or another constant, and one step of training makes its values differ.
-    telling = [values for values in biases if values.size > 1 or not values.any()]
-    constant = [values for values in telling if values.min() == values.max()]
-    if constant and (len(constant) == len(telling) or any(values.size in widths for values in constant)):
+    if _has_constant_biases(tensors, widths):
         return True
     if card.builder.startswith("fleetfed importer"):
         return _has_uniform_filters(tensors)
-    kernels = (values for name, values in tensors.items() if name.endswith("weight") or _UNNAMED.fullmatch(name))
-    return any(values.ndim > 1 and len(values) in widths and _has_pytorch_range(values) for values in kernels)
+    for name, values in tensors.items():
+        is_kernel = values.ndim > 1 and (name.endswith("weight") or _UNNAMED.fullmatch(name))
+        if is_kernel and len(values) in widths and _has_pytorch_range(values):
+            return True
+    return False
+
+
+def _has_constant_biases(tensors: dict[str, NDArray[np.float32]], output_widths: set[int]) -> bool:
+    """Return whether all biases are constant, or one that is as wide as an output.
+
+    Most initializers start a bias at zero or another constant, and one step of training makes its values differ.
+    """
+    biases = []
+    for name, values in tensors.items():
+        # A Flower client's arrays have numbers instead of names.
+        is_bias = name.endswith(("bias", "beta")) or (_UNNAMED.fullmatch(name) and values.ndim == 1)
+        # A single value is always constant, so it counts only if it is zero.
+        if is_bias and (values.size > 1 or not values.any()):
+            biases.append(values)
+    constant = [values for values in biases if values.min() == values.max()]
+    if not constant:
+        return False
+    return len(constant) == len(biases) or any(values.size in output_widths for values in constant)
 
 
 def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:

@@ -135,9 +135,17 @@ def missing_below(
             by the members that it waits for.
         round: the open round; 0 for none.
     """
-    awaited = {name: [each for each in device_count.missing if each.until] for name, device_count in below.items()}
-    current = {name: found for name, found in awaited.items() if found and round and below[name].round == round}
-    named = [each for each in own if each.member not in current]
-    named += (each for found in current.values() for each in found)
-    named += (each for device_count in below.values() for each in device_count.missing if not each.until)
-    return tuple(sorted(named, key=lambda each: (not each.until, each.site, each.member))[: limits.MAX_MISSING])
+    waiting_gateways = set()
+    from_below = []
+    for gateway, device_count in below.items():
+        is_in_round = round != 0 and device_count.round == round
+        for answer in device_count.missing:
+            if not answer.until:
+                from_below.append(answer)
+            elif is_in_round:
+                from_below.append(answer)
+                waiting_gateways.add(gateway)
+    named = [each for each in own if each.member not in waiting_gateways]
+    named.extend(from_below)
+    named.sort(key=lambda each: (not each.until, each.site, each.member))
+    return tuple(named[: limits.MAX_MISSING])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.unknown_fields import UnknownFields
@@ -105,19 +106,23 @@ class OwnPresence:
             until=self.certificate.not_after,
             clock_offset=self._clock.offset,
             problem=problem,
-            held_back=self.held_back if state is not MemberState.LOST else "",
-            # A will is fixed when the connection begins, so its release could be outdated.
-            release=self.release if state is not MemberState.LOST else 0,
+            held_back=self.held_back,
+            release=self.release,
             failure=self.failure,
             failure_round=self.failure_round,
-            skipped=self.skipped if state is not MemberState.LOST else "",
-            unusable=self.unusable if state is not MemberState.LOST else 0,
+            skipped=self.skipped,
+            unusable=self.unusable,
             too_old=self._unknown.reported if self._unknown else "",
             work_time=self.work_time,
-            transfer=self.transfer if connected else "",
-            transfer_percent=self.transfer_percent if connected else 0,
+            transfer=self.transfer,
+            transfer_percent=self.transfer_percent,
             node_serial=self.node_serial,
             on_demand=self.on_demand,
             tasks=self.tasks,
         )
+        if not connected:
+            presence = replace(presence, transfer="", transfer_percent=0)
+        if state is MemberState.LOST:
+            # A will is fixed when the connection begins, so these could be outdated.
+            presence = replace(presence, held_back="", release=0, skipped="", unusable=0)
         return self._redact(presence)

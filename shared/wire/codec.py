@@ -77,14 +77,24 @@ def _plain(value: Any) -> Any:
     if kind is tuple or kind is list:
         return [item if type(item) in _ATOMS else _plain(item) for item in value]
     if kind is dict:
-        return {key: item if type(item := value[key]) in _ATOMS else _plain(item) for key in sorted(value)}
+        table = {}
+        for key in sorted(value):
+            item = value[key]
+            table[key] = item if type(item) in _ATOMS else _plain(item)
+        return table
     names = _field_names(kind)
     if names is not None:
-        if sparse := _sparse_defaults(kind):
+        sparse = _sparse_defaults(kind)
+        if sparse:
             names = tuple(written_fields(value))
-        table = {name: item if type(item := getattr(value, name)) in _ATOMS else _plain(item) for name in names}
-        if sparse and (required := [name for name in _must_understand(kind) if name in table]):
-            table[schema.MUST_UNDERSTAND_KEY] = required
+        table = {}
+        for name in names:
+            item = getattr(value, name)
+            table[name] = item if type(item) in _ATOMS else _plain(item)
+        if sparse:
+            required = [name for name in _must_understand(kind) if name in table]
+            if required:
+                table[schema.MUST_UNDERSTAND_KEY] = required
         return table
     if isinstance(value, Enum):
         return value.value
