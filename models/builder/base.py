@@ -139,40 +139,64 @@ def _size(tensors: Iterable[Tensor]) -> int:
 
 def _cut(programs: Programs, fixed: Collection[str]) -> Base:
     """Return the base that ends as late as possible within the ``fixed`` tensors of the training program."""
-    every = programs.train, programs.judge, programs.infer
-    train, judge, infer = (each.tensors for each in every)
-    # The head computes anything else again, such as a mask or a shape.
-    usable = {
-        name: tensor
-        for name, tensor in infer.items()
-        if name in fixed and name in judge and tensor.dtype == tf.float32 and tensor.shape.rank
-        if tensor.shape[0] is None and list(train[name].shape) == [programs.batch, *tensor.shape[1:]]
-    }
+    train = programs.train.tensors
+    usable = _possible_features(programs, fixed)
 
     def size(names: Iterable[str]) -> int:
         return _size(usable[name] for name in names)
 
-    def taken(given: Collection[str]) -> set[str]:
-        return {name for each in every for name in each.after(list(given)).taken if name in given}
-
+    best: set[str] = set()
+    for program in (programs.train, programs.judge, programs.infer):
+        taken = program.after(list(usable)).taken
+        best.update(name for name in taken if name in usable)
     # A cheap last operation belongs to the head if its inputs are smaller, as with upsampling or a skip connection.
-    best = taken(usable)
-    for last in [name for name in reversed(usable) if name in best]:
-        trial, name = set(best), last
+    ends = [name for name in reversed(usable) if name in best]
+    for last in ends:
+        trial = set(best)
+        name = last
         while name in trial and not _work(programs.train, train[name].op):
             sources = [each.name for each in train[name].op.inputs if each.name in fixed]
             if not usable.keys() >= set(sources):
                 break
-            trial, name = trial - {name} | set(sources), max(sources, key=lambda each: size([each]))
+            trial = trial - {name} | set(sources)
+            name = max(sources, key=lambda each: size([each]))
             best = min(best, trial, key=size)
 
-    inputs, outputs = programs.interface.inputs, programs.objective.outputs
-    needed = {each.padding.input for each in outputs if each.padding}
-    needed |= {0 for each in outputs if each.autoencodes or each.task is Task.RECONSTRUCTION}
-    for program in every:
-        read = program.after(list(best)).taken
-        needed |= {index for index in range(len(inputs)) if program.inputs[index] in read}
-    return Base(tuple(usable[name] for name in usable if name in best), tuple(inputs[at].name for at in sorted(needed)))
+    features = tuple(tensor for name, tensor in usable.items() if name in best)
+    return Base(features, _inputs_of_head(programs, best))
+
+
+def _possible_features(programs: Programs, fixed: Collection[str]) -> dict[str, Tensor]:
+    """Return the fixed float tensors that all programs have, with a row for each example.
+
+    The head computes anything else again, such as a mask or a shape.
+    """
+    train = programs.train.tensors
+    judge = programs.judge.tensors
+    usable = {}
+    for name, tensor in programs.infer.tensors.items():
+        if name not in fixed or name not in judge:
+            continue
+        if tensor.dtype != tf.float32 or not tensor.shape.rank:
+            continue
+        if tensor.shape[0] is None and list(train[name].shape) == [programs.batch, *tensor.shape[1:]]:
+            usable[name] = tensor
+    return usable
+
+
+def _inputs_of_head(programs: Programs, features: Collection[str]) -> tuple[str, ...]:
+    """Return the names of the model's inputs that the head or a loss needs in addition to the features."""
+    inputs = programs.interface.inputs
+    needed = set()
+    for output in programs.objective.outputs:
+        if output.padding:
+            needed.add(output.padding.input)
+        if output.autoencodes or output.task is Task.RECONSTRUCTION:
+            needed.add(0)
+    for program in (programs.train, programs.judge, programs.infer):
+        read = program.after(list(features)).taken
+        needed.update(index for index in range(len(inputs)) if program.inputs[index] in read)
+    return tuple(inputs[index].name for index in sorted(needed))
 
 
 def _depends_only_on_the_example(programs: Programs, base: Base) -> bool:

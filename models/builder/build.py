@@ -182,26 +182,31 @@ def _card(
 ) -> ModelCard:
     from fleetfed.models.builder.scaling import find_scalings
 
-    inputs = tuple(
-        replace(each, scaling=Scaling.RAW if looked_up else scaling)
-        for each, scaling, looked_up in zip(
-            programs.interface.inputs, find_scalings(programs.interface), programs.takes_whole_numbers(), strict=True
-        )
-    )
+    scalings = find_scalings(programs.interface)
+    looked_up = programs.takes_whole_numbers()
+    inputs = []
+    for each, scaling, is_looked_up in zip(programs.interface.inputs, scalings, looked_up, strict=True):
+        if is_looked_up:
+            scaling = Scaling.RAW
+        inputs.append(replace(each, scaling=scaling))
     main = main_output(programs.objective.outputs)
+    outputs = []
+    for output in programs.objective.outputs:
+        if output is main:
+            output = replace(output, class_names=tuple(class_names))
+        outputs.append(output)
     kinds = tuple(piece.kind for piece in programs.pieces)
+    if set(kinds) == {TensorKind.TRAINED}:
+        kinds = ()
     card = ModelCard(
         name=name,
         builder=builder,
-        inputs=inputs,
-        outputs=tuple(
-            replace(each, class_names=tuple(class_names)) if each is main else each
-            for each in programs.objective.outputs
-        ),
+        inputs=tuple(inputs),
+        outputs=tuple(outputs),
         batch=programs.batch,
         batchwise=programs.batchwise,
         clips=clip,
-        kinds=kinds if set(kinds) != {TensorKind.TRAINED} else (),
+        kinds=kinds,
         **file,
     )
     card.validate()

@@ -103,7 +103,9 @@ def _interface_facts(inputs: Sequence[Input], outputs: Sequence[Output]) -> dict
     tasks = [_describe_task(each) for each in outputs]
 
     def by_output(values: list[Any]) -> Any:
-        return {each.name: value for each, value in zip(outputs, values, strict=True)} if values[1:] else values[0]
+        if len(outputs) == 1:
+            return values[0]
+        return {each.name: value for each, value in zip(outputs, values, strict=True)}
 
     return {
         "task": by_output(tasks),

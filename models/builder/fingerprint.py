@@ -23,16 +23,24 @@ from fleetfed.models.builder.trace import RANDOM, Program
 
 def fingerprint(programs: Programs, *, clip: bool, base: Base | None) -> bytes:
     """Return the cache's key for the arguments of `convert`."""
-    objective, changing = programs.objective, {piece.weight for piece in programs.pieces}
-    weights = enumerate(programs.interface.model.weights)
-    return _hash(
-        [_of_program(each) for each in (programs.train, programs.judge, programs.infer)],
-        [_of_array(variable) for index, variable in weights if index not in changing],
-        [_of_piece(each) for each in programs.pieces],
-        [(head.output, bool(head.function), head.weight, head.reduction, head.batchwise) for head in objective.heads],
-        (programs.interface.inputs, objective.overridden, programs.batch, programs.live, clip),
-        base and ([list(programs.infer.tensors).index(name) for name in base.names], base.inputs),
-    )
+    objective = programs.objective
+    graphs = [_of_program(each) for each in (programs.train, programs.judge, programs.infer)]
+    changing = {piece.weight for piece in programs.pieces}
+    frozen = []
+    for index, variable in enumerate(programs.interface.model.weights):
+        if index not in changing:
+            frozen.append(_of_array(variable))
+    pieces = [_of_piece(each) for each in programs.pieces]
+    heads = []
+    for head in objective.heads:
+        heads.append((head.output, bool(head.function), head.weight, head.reduction, head.batchwise))
+    settings = (programs.interface.inputs, objective.overridden, programs.batch, programs.live, clip)
+    cut = None
+    if base is not None:
+        tensors = list(programs.infer.tensors)
+        positions = [tensors.index(name) for name in base.names]
+        cut = (positions, base.inputs)
+    return _hash(graphs, frozen, pieces, heads, settings, cut)
 
 
 def _of_program(program: Program) -> bytes:
@@ -44,21 +52,22 @@ def _of_program(program: Program) -> bytes:
             places[name] = os.urandom(16) if value.dtype == tf.resource else _of_array(value)
     operations = []
     for number, operation in enumerate(program.operations):
+        operations.append(_of_operation(program, operation, places))
+        for at, output in enumerate(operation.outputs):
+            places[output.name] = (number, at)
+    outputs = [places.get(each.name) for each in program.outputs]
+    return _hash(operations, outputs, sorted(program.trainable))
+
+
+def _of_operation(program: Program, operation: Any, places: dict[str, Any]) -> bytes:
+    if operation.type in RANDOM:
+        # The builder draws its own numbers, so the seeds do not matter. The bounds of integers follow them.
+        inputs = [_of_bound(each) for each in operation.inputs[4:]]
+    else:
         inputs = [places.get(each.name, str(each.shape)) for each in operation.inputs]
-        if operation.type in RANDOM:
-            # The builder draws its own numbers, so the seeds do not matter. The bounds of integers follow them.
-            inputs = [_of_bound(each) for each in operation.inputs[4:]]
-        operations.append(
-            _hash(
-                operation.type,
-                inputs,
-                program.slot(operation) if operation.inputs else None,
-                [(each.dtype.name, str(each.shape)) for each in operation.outputs],
-                _of_attributes(program, operation),
-            )
-        )
-        places |= {each.name: (number, at) for at, each in enumerate(operation.outputs)}
-    return _hash(operations, [places.get(each.name) for each in program.outputs], sorted(program.trainable))
+    slot = program.slot(operation) if operation.inputs else None
+    outputs = [(each.dtype.name, str(each.shape)) for each in operation.outputs]
+    return _hash(operation.type, inputs, slot, outputs, _of_attributes(program, operation))
 
 
 def _of_bound(tensor: Any) -> bytes:

@@ -95,24 +95,37 @@ class Objective:
         Each head with a loss has a term of shape (n, steps), or a scalar if it is `Head.batchwise`. Regularizers and
         ``add_loss`` add one scalar. A model that is `overridden` has only a scalar.
         """
-        model, inputs = self.interface.model, [batch[each.name] for each in self.interface.inputs]
+        model = self.interface.model
+        inputs = [batch[each.name] for each in self.interface.inputs]
         structure = self.interface.call(inputs, training=training)
         outputs = keras.tree.flatten(structure)
-        pairs = [(head, each) for head, each in zip(self.heads, outputs, strict=True)]
-        targets = [None if h.output.task is Task.NONE else h.target(self._y(h, batch), p.dtype) for h, p in pairs]
+        targets: list[Tensor | None] = []
+        for head, output in zip(self.heads, outputs, strict=True):
+            if head.output.task is Task.NONE:
+                targets.append(None)
+            else:
+                targets.append(head.target(self._y(head, batch), output.dtype))
+
         if self.overridden:
             weights = [batch["w"] * batch.get(f"w_{head.output.name}", 1.0) for head in self.heads]
-            y, w = (keras.tree.pack_sequence_as(structure, each) for each in (targets, weights))
+            y = keras.tree.pack_sequence_as(structure, targets)
+            w = keras.tree.pack_sequence_as(structure, weights)
             # `training` is left out for versions of the method that do not have it.
-            mode = {"training": training} if "training" in inspect.signature(model.compute_loss).parameters else {}
-            return outputs, [tf.reshape(model.compute_loss(self.interface.packed(inputs), y, structure, w, **mode), [])]
-        terms = [
-            tf.reshape(head.function(target, output), [] if head.batchwise else [-1, math.prod(head.output.steps)])
-            for (head, output), target in zip(pairs, targets, strict=True)
-            if head.function
-        ]
+            mode = {}
+            if "training" in inspect.signature(model.compute_loss).parameters:
+                mode["training"] = training
+            loss = model.compute_loss(self.interface.packed(inputs), y, structure, w, **mode)
+            return outputs, [tf.reshape(loss, [])]
+
+        terms = []
+        for head, output, target in zip(self.heads, outputs, targets, strict=True):
+            if head.function:
+                shape = [] if head.batchwise else [-1, math.prod(head.output.steps)]
+                terms.append(tf.reshape(head.function(target, output), shape))
         penalties = [tf.reduce_sum(each) if each.shape.rank else each for each in model.losses]
-        return outputs, [*terms, *([tf.add_n(penalties)] if penalties else [])]
+        if penalties:
+            terms.append(tf.add_n(penalties))
+        return outputs, terms
 
     def shares(self, batch: Batch, terms: Sequence[Tensor]) -> list[Tensor]:
         """Return the factor of each term in the loss of the batch, in the term's shape."""

@@ -139,18 +139,23 @@ def _scan(
     """
 
     def chunk(*inputs: Tensor) -> list[Tensor]:
-        parts, states = inputs[: len(sequences)], list(inputs[len(sequences) :])
+        parts = inputs[: len(sequences)]
+        states = list(inputs[len(sequences) :])
         outputs = []
-        for moment in zip(*(tf.unstack(part) for part in parts), strict=True):
+        unstacked = [tf.unstack(part) for part in parts]
+        for moment in zip(*unstacked, strict=True):
             output, states = step(moment, states)
             outputs.append(output)
-        return [tf.stack(outputs if all_outputs else outputs[-1:]), *states]
+        if not all_outputs:
+            outputs = outputs[-1:]
+        return [tf.stack(outputs), *states]
 
     length = sequences[0].shape[0]
     steps = _steps_per_turn(length, states)
     turns, rest = divmod(length, steps)
-    specs = [tf.TensorSpec((steps, *x.shape[1:]), x.dtype) for x in sequences]
-    program = trace(chunk, [*specs, *(tf.TensorSpec(state.shape, state.dtype) for state in states)])
+    sequence_specs = [tf.TensorSpec((steps, *x.shape[1:]), x.dtype) for x in sequences]
+    state_specs = [tf.TensorSpec(state.shape, state.dtype) for state in states]
+    program = trace(chunk, sequence_specs + state_specs)
     slots = sorted({program.slot(op) for op in program.operations if op.type == "ReadVariableOp"})
     shapes = [tuple(tensor.shape) for tensor in program.outputs]
     if all_outputs:
@@ -159,14 +164,17 @@ def _scan(
     def shapes_only(*inputs: Tensor) -> list[Tensor]:
         return [_zeros(shape, tf.shape(inputs[0])[1]) for shape in shapes]
 
-    whole = [x[: turns * steps] for x in sequences] if rest else sequences
+    whole = sequences
+    if rest:
+        whole = [x[: turns * steps] for x in sequences]
     weights = [program.variables[slot].read_value() for slot in slots]
     inputs = [*whole, *states, *program.captured, *weights]
     marker = _FUNCTION(shapes_only, autograph=False).get_concrete_function(*inputs)
     scans[tf.compat.as_str(marker.name)] = Scan(program, slots, steps, turns, len(sequences), len(states), all_outputs)
     outputs, *states = marker(*inputs)
     if rest:
-        more, *states = chunk(*(x[turns * steps :] for x in sequences), *states)
+        left_over = [x[turns * steps :] for x in sequences]
+        more, *states = chunk(*left_over, *states)
         outputs = tf.concat([outputs, more], 0) if all_outputs else more
     return outputs, list(states)
 

@@ -27,25 +27,30 @@ def named_in(message: str) -> list[str]:
 
 def rejected_operations(program: Program) -> list[UnsupportedOperationError]:
     """Find the operations without a rule that the converter would reject."""
-    asked = {
-        operation.type: operation
-        for operation in program.operations
-        if operation.type not in {READ, *BACKWARD, *FORWARD}
-        and any(tensor.name in program.data for tensor in operation.outputs)
-    }
+    has_rule = {READ, *BACKWARD, *FORWARD}
+    asked = {}
+    for operation in program.operations:
+        if operation.type not in has_rule and any(tensor.name in program.data for tensor in operation.outputs):
+            asked[operation.type] = operation
     if not asked:
         return []
-    inputs = {tensor.name: tensor for operation in asked.values() for tensor in operation.inputs}
-    known = {name: value for name, tensor in inputs.items() if (value := tf.get_static_value(tensor)) is not None}
-    specs = {name: tf.TensorSpec(t.shape, t.dtype) for name, t in inputs.items() if name not in known}
+    known = {}
+    specs = {}
+    for operation in asked.values():
+        for tensor in operation.inputs:
+            value = tf.get_static_value(tensor)
+            if value is None:
+                specs[tensor.name] = tf.TensorSpec(tensor.shape, tensor.dtype)
+            else:
+                known[tensor.name] = value
 
     def each_once(*feeds: Tensor) -> list[Tensor]:
         values = known | dict(zip(specs, feeds, strict=True))
-        return [
-            output
-            for operation in asked.values()
-            for output in copied(operation, [tf.convert_to_tensor(values[tensor.name]) for tensor in operation.inputs])
-        ]
+        outputs: list[Tensor] = []
+        for operation in asked.values():
+            inputs = [tf.convert_to_tensor(values[tensor.name]) for tensor in operation.inputs]
+            outputs.extend(copied(operation, inputs))
+        return outputs
 
     function = tf.function(each_once, autograph=False).get_concrete_function(*specs.values())
     converter = tf.lite.TFLiteConverter.from_concrete_functions([function], tf.Module())
@@ -55,10 +60,11 @@ def rejected_operations(program: Program) -> list[UnsupportedOperationError]:
             converter.convert()
     # TensorFlow has no public name for what its converter raises.
     except Exception as error:  # noqa: BLE001
-        found = [
-            unsupported(asked[name], "TFLite has no such operation") for name in named_in(str(error)) if name in asked
-        ]
-        for rejection in found:
-            rejection.forwards = True
+        found = []
+        for name in named_in(str(error)):
+            if name in asked:
+                rejection = unsupported(asked[name], "TFLite has no such operation")
+                rejection.forwards = True
+                found.append(rejection)
         return found
     return []

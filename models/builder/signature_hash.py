@@ -21,21 +21,31 @@ def signature_hash(data: bytes, name: str) -> bytes:
 def _subgraph_hash(model: Any, index: int, names: dict[int, bytes]) -> bytes:
     """Hash each tensor by how it is computed, because its number depends on the other signatures."""
     graph = model.subgraphs[index]
-    found = [
-        _hash(each.type, plain([each.shape, each.quantization]), content=content_of(model.buffers[each.buffer]))
-        for each in graph.tensors
-    ]
+    found = []
+    for each in graph.tensors:
+        form = plain([each.shape, each.quantization])
+        found.append(_hash(each.type, form, content=content_of(model.buffers[each.buffer])))
     for place, tensor in enumerate(graph.inputs):
         found[tensor] = _hash(found[tensor], names.get(tensor, place))
-    for operator in (each for each in graph.operators if len(each.outputs)):
-        options = [
-            _subgraph_hash(model, value, {}) if key.endswith("SubgraphIndex") else plain(value)
-            for key, value in getattr(operator.builtinOptions, "__dict__", {}).items()
-        ]
+    for operator in graph.operators:
+        if not len(operator.outputs):
+            continue
+        options = _options_of(model, operator)
         inputs = [found[tensor] if tensor >= 0 else None for tensor in operator.inputs]
         for place, tensor in enumerate(operator.outputs):
             found[tensor] = _hash(found[tensor], kind_of(model, operator), options, inputs, place)
     return _hash(*(found[tensor] for tensor in graph.outputs))
+
+
+def _options_of(model: Any, operator: Any) -> list[Any]:
+    """Return an operator's options, with the hash of each subgraph in place of its number."""
+    options = []
+    for key, value in getattr(operator.builtinOptions, "__dict__", {}).items():
+        if key.endswith("SubgraphIndex"):
+            options.append(_subgraph_hash(model, value, {}))
+        else:
+            options.append(plain(value))
+    return options
 
 
 def _hash(*values: object, content: bytes = b"") -> bytes:

@@ -56,21 +56,30 @@ def build_from_module(
     trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
     if not trained:
         raise ConfigError("the module has no trainable parameters")
-    if wrong := [key for key, each in trained.items() if each.dtype != torch.float32]:
-        raise ConfigError(f"parameter {wrong[0]} is not float32. Call module.float()")
+    for key, parameter in trained.items():
+        if parameter.dtype != torch.float32:
+            raise ConfigError(f"parameter {key} is not float32. Call module.float()")
     base = find_base(module, trained)
     local = {} if send_base else base
     pinned = hash_base(module, local) if local else b""
     module = copy_module(module, base).eval()
     inputs, feeds, raw = _find_inputs(module, data)
     output = _describe_output(module, raw, data, inputs, feeds, task)
-    names = tuple(class_names) or (tuple(sorted(data.names)) if len(data.names) == output.classes else ())
+    names = tuple(class_names)
+    if not names and len(data.names) == output.classes:
+        names = tuple(sorted(data.names))
     arrays, aliases = _read_tensors(module, without=local)
-    constants = {key for key in arrays if key in base or not (key in trained or _STATISTIC.search(key))}
+    constants = set()
+    weights = {}
+    for key, array in arrays.items():
+        if key not in base and (key in trained or _STATISTIC.search(key)):
+            weights[key] = array
+        else:
+            constants.add(key)
     _warn_of_lost_buffers(module, inputs, feeds)
     file, card = build_from_tensors(
-        {key: each for key, each in arrays.items() if key not in constants},
-        name=name or re.sub(r"[^a-z0-9_-]", "", type(module).__name__.lower())[: limits.MAX_ID] or "module",
+        weights,
+        name=name or _default_name(module),
         constants={key: arrays[key] for key in constants},
         metadata=("aliases", aliases) if aliases else None,
     )
@@ -78,6 +87,11 @@ def build_from_module(
     card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=pinned)
     card.check_readable()
     return file, ModelCard.decode(card.encode())
+
+
+def _default_name(module: Any) -> str:
+    name = re.sub(r"[^a-z0-9_-]", "", type(module).__name__.lower())
+    return name[: limits.MAX_ID] or "module"
 
 
 def _read_tensors(module: Any, *, without: Collection[str]) -> tuple[dict[str, Array], dict[str, str]]:
@@ -173,13 +187,17 @@ def _is_causal(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array])
 def _describe_output(
     module: Any, raw: Any, data: Dataset, inputs: Sequence[Input], feeds: Mapping[str, Array], task: Task | None
 ) -> Output:
-    shape, y, custom = tuple(raw.shape[1:]) or (1,), data.y, custom_loss(module)
-    tokens, next_token = data.all_inputs[token_input(feeds)], False
+    shape = tuple(raw.shape[1:]) or (1,)
+    y = data.y
+    custom = custom_loss(module)
+    tokens = data.all_inputs[token_input(feeds)]
+    next_token = False
     # Without a model, ignored labels and those of a large vocabulary were read as numbers.
     if data.all_targets.dtype.kind in "iu":
         y = data.all_targets.astype(np.int64)
     if feeds[token_input(feeds)].dtype == INT32 and len(shape) == 2 and tokens.shape[1:] == shape[:1]:
-        y = y if y.size else tokens.astype(np.int64)
+        if not y.size:
+            y = tokens.astype(np.int64)
         next_token = custom is None and bool(repeats_tokens(tokens, y).all()) and _is_causal(module, inputs, feeds)
     if (
         len(shape) > 1
@@ -199,23 +217,43 @@ def _describe_output(
         raise ConfigError(
             f"the examples have no targets, and the output's shape {shape} is not the input's. Pass (x, y)"
         )
-    classes = {Task.CLASSIFICATION: max(shape[-1], 2), Task.MULTI_LABEL: shape[-1]}.get(task, 0)
-    single = task is Task.CLASSIFICATION and shape[-1] > 1
-    standard = "cross_entropy" if single else "binary_cross_entropy" if classes else "mse_loss"
+    classes = 0
+    if task is Task.CLASSIFICATION:
+        classes = max(shape[-1], 2)
+    elif task is Task.MULTI_LABEL:
+        classes = shape[-1]
+    is_categorical = task is Task.CLASSIFICATION and shape[-1] > 1
     ignored = getattr(custom, "ignore_index", IGNORED)
+    ignores_labels = is_categorical and (len(shape) > 1 or ignored != IGNORED)
+    custom_target: tuple[int, ...] = ()
+    if autoencodes:
+        custom_target = inputs[0].shape
+    elif task is Task.CUSTOM:
+        custom_target = y.shape[1:]
+    has_steps = custom is None and task is not Task.RECONSTRUCTION
     return Output(
         shape=shape,
         task=task,
-        loss=standard if custom is None else getattr(custom, "__name__", type(custom).__name__)[:100],
+        loss=_loss_name(custom, classes, is_categorical=is_categorical),
         custom_loss=custom is not None,
         classes=classes,
         probabilities=bool(classes) and _ends_in_probabilities(raw),
-        ignore_class=ignored if single and (len(shape) > 1 or ignored != IGNORED) else None,
+        ignore_class=ignored if ignores_labels else None,
         autoencodes=autoencodes,
         next_token=next_token,
-        custom_target=inputs[0].shape if autoencodes else y.shape[1:] if task is Task.CUSTOM else (),
-        steps=shape[:-1] if custom is None and task is not Task.RECONSTRUCTION else (),
+        custom_target=custom_target,
+        steps=shape[:-1] if has_steps else (),
     )
+
+
+def _loss_name(custom: Any, classes: int, *, is_categorical: bool) -> str:
+    if custom is not None:
+        return getattr(custom, "__name__", type(custom).__name__)[:100]
+    if is_categorical:
+        return "cross_entropy"
+    if classes:
+        return "binary_cross_entropy"
+    return "mse_loss"
 
 
 def _guess_task(shape: tuple[int, ...], y: Array, *, has_loss: bool) -> Task:

@@ -179,19 +179,12 @@ def _drop_unused(model: Any) -> None:
     buffers: dict[int, int] = {0: 0}
     first: dict[bytes, int] = {}
     for graph in model.subgraphs:
-        used = {int(t) for each in graph.operators for t in (*each.inputs, *each.outputs) if t >= 0}
-        used |= {int(tensor) for tensor in (*graph.inputs, *graph.outputs)}
-        places = {old: new for new, old in enumerate(sorted(used))} | {-1: -1}
+        places = _drop_unused_tensors(graph)
         for operator in graph.operators:
-            operator.inputs = [places[int(tensor)] for tensor in operator.inputs]
-            operator.outputs = [places[int(tensor)] for tensor in operator.outputs]
             operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
         if graph is model.subgraphs[0]:
             for end in (*model.signatureDefs[0].inputs, *model.signatureDefs[0].outputs):
                 end.tensorIndex = places[end.tensorIndex]
-        graph.inputs = [places[int(tensor)] for tensor in graph.inputs]
-        graph.outputs = [places[int(tensor)] for tensor in graph.outputs]
-        graph.tensors = [graph.tensors[old] for old in sorted(used)]
         for tensor in graph.tensors:
             content = model.buffers[tensor.buffer].data
             # Steps of a loop compute the same constants. Small ones, or such of one value, may be equal by chance in
@@ -203,3 +196,21 @@ def _drop_unused(model: Any) -> None:
     model.metadata = model.metadataBuffer = None
     model.operatorCodes = [model.operatorCodes[old] for old in codes]
     model.buffers = [model.buffers[old] for old in buffers]
+
+
+def _drop_unused_tensors(graph: Any) -> dict[int, int]:
+    """Renumber the tensors that a subgraph uses, and drop the others; return the new numbers by the old ones."""
+    used = {int(tensor) for tensor in (*graph.inputs, *graph.outputs)}
+    for operator in graph.operators:
+        for tensor in (*operator.inputs, *operator.outputs):
+            if tensor >= 0:
+                used.add(int(tensor))
+    kept = sorted(used)
+    places = {old: new for new, old in enumerate(kept)}
+    # This number stands for an omitted input.
+    places[-1] = -1
+    for user in (*graph.operators, graph):
+        user.inputs = [places[int(tensor)] for tensor in user.inputs]
+        user.outputs = [places[int(tensor)] for tensor in user.outputs]
+    graph.tensors = [graph.tensors[old] for old in kept]
+    return places

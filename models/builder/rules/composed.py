@@ -197,18 +197,27 @@ def tensor_scatter_add(_: Node, x: Tensor, places: Tensor, updates: Tensor) -> T
 def einsum(node: Node, x: Tensor, y: Tensor | None = None) -> Tensor:
     """Write a sum over named axes as one matrix product, whatever their order."""
     inputs, _, out = node.attribute("equation").partition("->")
-    (left, x), *others = _named(node, inputs.split(","), [x] if y is None else [x, y])
+    operands = [x] if y is None else [x, y]
+    (left, x), *others = _named(node, inputs.split(","), operands)
     rank = len(node.operation.outputs[0].shape)
-    out = out.replace("...", _ELLIPSIS[len(_ELLIPSIS) - (rank - len(out.replace("...", ""))) :])
+    unnamed_axes = rank - len(out.replace("...", ""))
+    out = out.replace("...", _ELLIPSIS[len(_ELLIPSIS) - unnamed_axes :])
     if not others:
         left, x = _summed(left, x, out)
         return tf.transpose(x, [left.index(name) for name in out])
     right, y = others[0]
     left, x = _summed(left, x, out + right)
     right, y = _summed(right, y, out + left)
-    batch = [name for name in left if name in right and name in out]
-    shared = [name for name in left if name in right and name not in out]
-    rows = [name for name in left if name not in right]
+    rows = []
+    batch = []
+    shared = []
+    for name in left:
+        if name not in right:
+            rows.append(name)
+        elif name in out:
+            batch.append(name)
+        else:
+            shared.append(name)
     columns = [name for name in right if name not in left]
     sizes = dict(zip(left + right, _sizes(x) + _sizes(y), strict=True))
     x, turned_x = _matrix(x, left, batch, rows, shared, sizes)
@@ -217,7 +226,9 @@ def einsum(node: Node, x: Tensor, y: Tensor | None = None) -> Tensor:
     names = batch + rows + columns
     product = tf.reshape(product, [sizes[name] for name in names])
     order = [names.index(name) for name in out]
-    return product if order == sorted(order) else tf.transpose(product, order)
+    if order == sorted(order):
+        return product
+    return tf.transpose(product, order)
 
 
 _ELLIPSIS = "STUVWXYZ"

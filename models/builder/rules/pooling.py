@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import tensorflow as tf
@@ -36,9 +37,14 @@ def _shares(down: Axis, right: Axis) -> Tensor:
         starts = [index * axis.stride - axis.before for index in range(axis.count)]
         return [min(start + axis.size, axis.length) - max(start, 0) for start in starts]
 
-    shares = [[[1.0 / (rows * columns)] for columns in pixels(right)] for rows in pixels(down)]
-    uniform = len({share for row in shares for (share,) in row}) == 1
-    return tf.constant(shares[0][0][0] if uniform else shares)
+    heights = pixels(down)
+    widths = pixels(right)
+    if len(set(heights)) == 1 and len(set(widths)) == 1:
+        return tf.constant(1.0 / (heights[0] * widths[0]))
+    shares = []
+    for height in heights:
+        shares.append([[1.0 / (height * width)] for width in widths])
+    return tf.constant(shares)
 
 
 @backward("MaxPool")
@@ -49,13 +55,16 @@ def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
     copied in runs, and all places of one stride are joined to a whole image.
     """
     batch, height, width, channels = node.shapes[0]
-    axes = down, right = windows(node, (height, width), node.attribute("ksize")[1:3])
-    tall, wide = (-(-axis.span // axis.stride) * axis.stride for axis in axes)
-    x, maximum = node[0], node.output
-    pads = (down.before, max(tall - down.before - height, 0)), (right.before, max(wide - right.before - width, 0))
-    if any(map(any, pads)):
-        x = tf.pad(x, [(0, 0), *pads, (0, 0)], constant_values=-3.4e38)
-    x = x[:, :tall, :wide] if tuple(x.shape[1:3]) != (tall, wide) else x
+    down, right = windows(node, (height, width), node.attribute("ksize")[1:3])
+    tall = math.ceil(down.span / down.stride) * down.stride
+    wide = math.ceil(right.span / right.stride) * right.stride
+    x = node[0]
+    maximum = node.output
+    extra_rows = max(tall - down.before - height, 0)
+    extra_columns = max(wide - right.before - width, 0)
+    x = _padded(x, (down.before, extra_rows), (right.before, extra_columns), value=-3.4e38)
+    if tuple(x.shape[1:3]) != (tall, wide):
+        x = x[:, :tall, :wide]
     x = tf.reshape(x, [batch, tall // down.stride, down.stride, wide // right.stride, right.stride * channels])
     free: Tensor = None  # 1 for each window whose maximum was not met yet
 
@@ -65,24 +74,36 @@ def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
         begin = [0, row // down.stride, row % down.stride, column // right.stride, column % right.stride * channels]
         view = tf.slice(x, begin, [batch, down.count, 1, right.count, channels])
         hit = tf.cast(tf.equal(tf.reshape(view, maximum.shape), maximum), tf.float32)
-        hit = hit if free is None else hit * free
-        free = 1.0 - hit if free is None else free - hit
+        if free is None:
+            free = 1.0 - hit
+        else:
+            hit = hit * free
+            free = free - hit
         return hit * flow
 
     total: Tensor = None
     for top in range(0, down.size, down.stride):
         for left in range(0, right.size, right.stride):
-            rows, columns = (range(a, min(a + axis.stride, axis.size)) for a, axis in ((top, down), (left, right)))
-            lines = [_joined([place(row, column) for column in columns], right.stride) for row in rows]
+            rows = range(top, min(top + down.stride, down.size))
+            columns = range(left, min(left + right.stride, right.size))
+            lines = []
+            for row in rows:
+                places = [place(row, column) for column in columns]
+                lines.append(_joined(places, right.stride))
             block = _joined([tf.reshape(line, [batch, down.count, 1, -1]) for line in lines], down.stride, 2)
             block = tf.reshape(block, [batch, down.count * down.stride, right.count * right.stride, channels])
-            rest = (top, tall - top - block.shape[1]), (left, wide - left - block.shape[2])
-            block = tf.pad(block, [(0, 0), *rest, (0, 0)]) if any(map(any, rest)) else block
+            block = _padded(block, (top, tall - top - block.shape[1]), (left, wide - left - block.shape[2]))
             total = block if total is None else total + block
     if (tall, wide) != (height, width):
         total = total[:, down.before : down.before + height, right.before : right.before + width]
-    short = (0, height - total.shape[1]), (0, width - total.shape[2])
-    return tf.pad(total, [(0, 0), *short, (0, 0)]) if any(map(any, short)) else total
+    return _padded(total, (0, height - total.shape[1]), (0, width - total.shape[2]))
+
+
+def _padded(images: Tensor, rows: tuple[int, int], columns: tuple[int, int], value: float = 0) -> Tensor:
+    """Pad images before and after their rows and columns. Without any padding, this adds no operation."""
+    if not any(rows) and not any(columns):
+        return images
+    return tf.pad(images, [(0, 0), rows, columns, (0, 0)], constant_values=value)
 
 
 def _joined(parts: list[Tensor], count: int, axis: int = 3) -> Tensor:

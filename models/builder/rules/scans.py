@@ -48,20 +48,15 @@ def backward(scan: Scan, node: Node, flows: Sequence[Tensor | None]) -> list[Ten
     """Walk the chunks backwards, each recomputed from the states before it; returns a gradient per input."""
     program: Program = scan.program
     sequences, _, captured, weights = _inputs(scan, node)
-    active = [node.replay.program.is_active([tensor]) for tensor in node.operation.inputs]
-    # States carry gradients from chunk to chunk, wanted outside or not.
-    wanted = [*active[: scan.sequences], *[True] * scan.states, *active[scan.sequences + scan.states :]]
-    wanted = wanted[: len(program.inputs)]
+    first_captured = scan.sequences + scan.states
+    wanted = _wanted_gradients(scan, node)
     program.activate(wanted)
     trained = [slot for slot in scan.slots if slot in program.trainable]
     blank = _blank(sequences[0])
-    flow, *state_flows = (
-        blank(tensor.shape) if given is None else given
-        for given, tensor in zip(flows, node.operation.outputs, strict=True)
-    )
+    flow, *state_flows = _given_or_blank(flows, node.operation.outputs, blank)
     places = [place for place, is_wanted in enumerate(wanted) if is_wanted]
     of_sequences = [place for place in places if place < scan.sequences]
-    of_captured = [place for place in places if place >= scan.sequences + scan.states]
+    of_captured = [place for place in places if place >= first_captured]
 
     def turn(
         sequences: list[Tensor],
@@ -73,40 +68,69 @@ def backward(scan: Scan, node: Node, flows: Sequence[Tensor | None]) -> list[Ten
     ) -> tuple[Any, ...]:
         replay = node.replay.within(program, weights.__getitem__)
         now = [x[-scan.steps :] for x in sequences]
-        replay.forward(*now, *(buffer[-1] for buffer in kept), *captured)
+        states = [buffer[-1] for buffer in kept]
+        replay.forward(*now, *states, *captured)
         found: dict[int, Tensor] = {}
         last = flow[-scan.steps :] if scan.all_outputs else flow
         gradients = replay.backward([last, *state_flows], found.__setitem__)
-        new = [gradients[place] for place in of_captured] + [found.get(slot) for slot in trained]
-        return (
-            [_prepend(x, part) for x, part in zip(sequences, now, strict=True)],
-            [_prepend(buffer, buffer[-1:]) for buffer in kept],
-            _prepend(flow, last) if scan.all_outputs else tf.zeros_like(flow),
-            [
-                tf.zeros_like(before) if gradient is None else gradient
-                for gradient, before in zip(gradients[scan.sequences :], state_flows, strict=False)
-            ],
-            [_prepend(buffer, gradients[place]) for buffer, place in zip(sequence_flows, of_sequences, strict=True)],
-            [total if more is None else total + more for total, more in zip(totals, new, strict=True)],
-        )
 
-    start = (
-        sequences,
-        node.replay.kept[node.operation.name],
-        flow,
-        state_flows,
-        [blank(sequences[place].shape) for place in of_sequences],
-        [blank(captured[place - scan.sequences - scan.states].shape) for place in of_captured]
-        + [blank(weights[slot].shape) for slot in trained],
-    )
+        # Each buffer rotates, so that the next turn finds its chunk at the end.
+        sequences = _prepend_each(sequences, now)
+        kept = [_prepend(buffer, buffer[-1:]) for buffer in kept]
+        flow = _prepend(flow, last) if scan.all_outputs else tf.zeros_like(flow)
+        state_flows = _given_or_zeros(gradients[scan.sequences :], state_flows)
+        sequence_flows = _prepend_each(sequence_flows, [gradients[place] for place in of_sequences])
+        captured_gradients = [gradients[place] for place in of_captured]
+        weight_gradients = [found.get(slot) for slot in trained]
+        totals = _add_each(totals, captured_gradients + weight_gradients)
+        return sequences, kept, flow, state_flows, sequence_flows, totals
+
+    kept = node.replay.kept[node.operation.name]
+    sequence_flows = [blank(sequences[place].shape) for place in of_sequences]
+    captured_totals = [blank(captured[place - first_captured].shape) for place in of_captured]
+    weight_totals = [blank(weights[slot].shape) for slot in trained]
+    start = (sequences, kept, flow, state_flows, sequence_flows, captured_totals + weight_totals)
     *_, state_flows, sequence_flows, totals = _loop(scan, turn, start)
     result: list[Tensor | None] = [None] * len(node.operation.inputs)
     first_weight = len(program.inputs)
-    filled = [*of_sequences, *of_captured, *(first_weight + scan.slots.index(slot) for slot in trained)]
+    of_weights = [first_weight + scan.slots.index(slot) for slot in trained]
+    filled = of_sequences + of_captured + of_weights
     for place, gradient in zip(filled, [*sequence_flows, *totals], strict=True):
         result[place] = gradient
-    result[scan.sequences : scan.sequences + scan.states] = state_flows
+    result[scan.sequences : first_captured] = state_flows
     return result
+
+
+def _wanted_gradients(scan: Scan, node: Node) -> list[bool]:
+    """Return for each input of a chunk whether it needs a gradient."""
+    wanted = [node.replay.program.is_active([tensor]) for tensor in node.operation.inputs]
+    # States carry gradients from chunk to chunk, wanted outside or not.
+    for state in range(scan.states):
+        wanted[scan.sequences + state] = True
+    return wanted[: len(scan.program.inputs)]
+
+
+def _given_or_blank(
+    flows: Sequence[Tensor | None], outputs: Sequence[Tensor], blank: Callable[..., Tensor]
+) -> list[Tensor]:
+    filled = []
+    for flow, output in zip(flows, outputs, strict=True):
+        filled.append(blank(output.shape) if flow is None else flow)
+    return filled
+
+
+def _given_or_zeros(gradients: Sequence[Tensor | None], previous: Sequence[Tensor]) -> list[Tensor]:
+    filled = []
+    for gradient, before in zip(gradients, previous, strict=False):
+        filled.append(tf.zeros_like(before) if gradient is None else gradient)
+    return filled
+
+
+def _add_each(totals: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> list[Tensor]:
+    sums = []
+    for total, gradient in zip(totals, gradients, strict=True):
+        sums.append(total if gradient is None else total + gradient)
+    return sums
 
 
 def _inputs(scan: Scan, node: Node) -> tuple[list[Tensor], list[Tensor], list[Tensor], dict[int, Tensor]]:
@@ -146,3 +170,7 @@ def _append(buffer: Tensor, part: Tensor) -> Tensor:
 
 def _prepend(buffer: Tensor, part: Tensor) -> Tensor:
     return part if part.shape[0] == buffer.shape[0] else tf.concat([part, buffer[: -part.shape[0]]], 0)
+
+
+def _prepend_each(buffers: Sequence[Tensor], parts: Sequence[Tensor]) -> list[Tensor]:
+    return [_prepend(buffer, part) for buffer, part in zip(buffers, parts, strict=True)]

@@ -19,21 +19,31 @@ _MOST_AXES: Final = 5
 def transpose(x: Tensor, *order: int) -> Tensor:
     """Reorder the axes."""
     shape = [x.shape[axis] for axis in order]
-    # Axes of length 1 do not matter, and axes that stay neighbors move as one.
-    long_axes = [axis for axis, size in enumerate(x.shape) if size > 1]
+    runs = _moving_runs(x.shape, order)
+    if len(runs) < 2:
+        return x.reshape(*shape)
+    sources = sorted(runs)
+    sizes = []
+    for run in sources:
+        sizes.append(math.prod(x.shape[axis] for axis in run))
+    moves = [sources.index(run) for run in runs]
+    moved_sizes = tuple(sizes[at] for at in moves)
+    output = x.reshape(*sizes).apply("TRANSPOSE", x.graph.integers(moves), shape=moved_sizes)
+    return record(output, (x, lambda d: transpose(d, *np.argsort(moves)))).reshape(*shape)
+
+
+def _moving_runs(shape: Sequence[int], order: Sequence[int]) -> list[list[int]]:
+    """Group the axes that stay neighbors, and so move as one. Axes of length 1 do not matter."""
+    long_axes = [axis for axis, size in enumerate(shape) if size > 1]
     runs: list[list[int]] = []
-    for axis in (each for each in order if each in long_axes):
+    for axis in order:
+        if axis not in long_axes:
+            continue
         if runs and long_axes.index(axis) == long_axes.index(runs[-1][-1]) + 1:
             runs[-1].append(axis)
         else:
             runs.append([axis])
-    if len(runs) < 2:
-        return x.reshape(*shape)
-    sources = sorted(runs)
-    sizes = [math.prod(x.shape[axis] for axis in run) for run in sources]
-    moves = [sources.index(run) for run in runs]
-    output = x.reshape(*sizes).apply("TRANSPOSE", x.graph.integers(moves), shape=tuple(sizes[at] for at in moves))
-    return record(output, (x, lambda d: transpose(d, *np.argsort(moves)))).reshape(*shape)
+    return runs
 
 
 def pad(x: Tensor, widths: Sequence[Sequence[int]], value: float = 0.0) -> Tensor:
