@@ -15,6 +15,7 @@ from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Training
 
@@ -76,16 +77,27 @@ def pool(parts: Sequence[Dataset]) -> Dataset:
     Raises:
         ConfigError: The devices' targets or sample weights differ in shape.
     """
-    batches, weights = [part.batch(np.arange(len(part))) for part in parts], [part.weights() for part in parts]
+    batches = [part.batch(np.arange(len(part))) for part in parts]
     try:
-        (x, y), w = map(np.concatenate, zip(*batches, strict=True)), None
-        if (like := next((each for each in weights if each is not None), None)) is not None:
-            ones = np.ones((len(y), *like.shape[1:]), like.dtype)
-            pairs = zip(parts, weights, strict=True)
-            w = np.concatenate([ones[: len(part)] if own is None else own for part, own in pairs])
+        x, y = map(np.concatenate, zip(*batches, strict=True))
+        w = _pool_weights(parts)
     except (TypeError, ValueError) as error:
         raise ConfigError(
             f"cannot pool the devices' data: {error}. Give targets and sample weights the same shape on all devices"
         ) from error
     # Batches are scaled already, and a scale of 0 keeps integers.
-    return Dataset(x, y, tuple(float(bool(scale)) for scale in parts[0].scales), w=w)
+    scales = tuple(1.0 if scale else 0.0 for scale in parts[0].scales)
+    return Dataset(x, y, scales, w=w)
+
+
+def _pool_weights(parts: Sequence[Dataset]) -> Array | None:
+    weights = [part.weights() for part in parts]
+    given = [each for each in weights if each is not None]
+    if not given:
+        return None
+    filled = []
+    for part, own in zip(parts, weights, strict=True):
+        if own is None:
+            own = np.ones((len(part), *given[0].shape[1:]), given[0].dtype)
+        filled.append(own)
+    return np.concatenate(filled)

@@ -88,20 +88,32 @@ class _Trials:
 
     def run(self, model: bytes, rows: Sequence[Row], *, use_history: bool) -> Result:
         """Measure the run's last version. The others have a score if the run measured them on the same examples."""
-        if self._experiment.validation is not None:
-            scores = [row.get(self.metric) for row in rows[:-1]]
-        else:
-            # Devices measure a version in the next round.
-            name, everyone = f"holdout_{self.metric}", len(self._experiment.devices)
-            scores = [row.get(name) if row["contributors"] == everyone else None for row in rows[1:]]
-        earlier = [Result(metrics={self.metric: each} if use_history and each is not None else {}) for each in scores]
-        if outliers := sum(row["missing"].get(RejectReason.OUTLIER, 0) for row in rows):
+        earlier = []
+        for score in self._earlier_scores(rows):
+            if use_history and score is not None:
+                earlier.append(Result(metrics={self.metric: score}))
+            else:
+                earlier.append(Result(metrics={}))
+        outliers = sum(row["missing"].get(RejectReason.OUTLIER, 0) for row in rows)
+        if outliers:
             self.notes.append(f"Updates that the run excluded as outliers, and the baselines lack too: {outliers}.")
         return self._final(
             [*earlier, self._measure(read_weights(model, self._card.table))],
             examples=sum(row["examples"] or 0 for row in rows),
             traffic=sum(row["bytes_up"] + row["bytes_down"] for row in rows),
         )
+
+    def _earlier_scores(self, rows: Sequence[Row]) -> list[float | None]:
+        if self._experiment.validation is not None:
+            return [row.get(self.metric) for row in rows[:-1]]
+        scores = []
+        # Devices measure a version in the next round.
+        for row in rows[1:]:
+            if row["contributors"] == len(self._experiment.devices):
+                scores.append(row.get(f"holdout_{self.metric}"))
+            else:
+                scores.append(None)
+        return scores
 
     def fedavg(self) -> Result:
         versions, trained = [], baselines.fedavg(self._devices, self._steps(FEDAVG, self._rounds))

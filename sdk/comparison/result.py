@@ -121,8 +121,16 @@ class Comparison:
     def _table(self) -> list[list[str]]:
         """Return the header and the rows, without empty columns."""
         cells = {name: self._cells(row) for name, row in self.rows.items()}
-        columns = [column for column in next(iter(cells.values())) if any(row[column] for row in cells.values())]
-        return [["", *columns], *([name, *(row[column] for column in columns)] for name, row in cells.items())]
+        first_row = next(iter(cells.values()))
+        columns = []
+        for column in first_row:
+            if any(row[column] for row in cells.values()):
+                columns.append(column)
+        table = [["", *columns]]
+        for name, row in cells.items():
+            values = [row[column] for column in columns]
+            table.append([name, *values])
+        return table
 
     def _cells(self, row: Result) -> dict[str, str]:
         worst = row.worst_class

@@ -238,29 +238,41 @@ def _directory(
     directory: Path, rng: np.random.Generator | None, card: ModelCard | None, reading: DataConfig, notes: list[str]
 ) -> Partition:
     """Return one file for each device; the validation set is a separate file, or a fifth that ``rng`` draws, if any."""
-    extra = [path for ending in (*_ENDINGS, "") if (path := directory / f"{_VALIDATION_FILE}{ending}").exists()][:1]
+    candidates = [directory / f"{_VALIDATION_FILE}{ending}" for ending in (*_ENDINGS, "")]
+    extra = [path for path in candidates if path.exists()][:1]
     whole = _read([*files(directory).values(), *extra], card, reading, notes)
     if extra:
         *devices, validation = whole
         return Partition(directory.name, tuple(devices), validation, "one file per device")
     if rng is None:
         return Partition(directory.name, tuple(whole), whole[0].take(np.arange(0)), "one file per device")
-    held = [rng.permutation(len(part)) < int(len(part) * _VALIDATION) for part in whole]
-    held_out = [part.take(np.flatnonzero(chosen)) for part, chosen in zip(whole, held, strict=True)]
+    held_out = []
+    kept = []
+    for part in whole:
+        is_held = rng.permutation(len(part)) < int(len(part) * _VALIDATION)
+        held_out.append(part.take(np.flatnonzero(is_held)))
+        kept.append(part.take(np.flatnonzero(~is_held)))
     if not any(map(len, held_out)):
         raise ConfigError(
             f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION)} examples"
         )
-    if len({(part.y.shape[1:], None if part.w is None else (part.w.dtype, part.w.shape[1:])) for part in whole}) > 1:
+    if len({_target_form(part) for part in whole}) > 1:
         raise ConfigError(
             f"{directory}: the files differ in their targets or sample weights, so they cannot share a validation set. "
             f"Give all files the same arrays, or add {_VALIDATION_FILE}.npz"
         )
     weights = [part.w for part in held_out if part.w is not None]
-    x, y = np.concatenate([part.x for part in held_out]), np.concatenate([part.y for part in held_out])
+    x = np.concatenate([part.x for part in held_out])
+    y = np.concatenate([part.y for part in held_out])
     validation = Examples(x, y, np.concatenate(weights) if weights else None)
-    kept = tuple(part.take(np.flatnonzero(~chosen)) for part, chosen in zip(whole, held, strict=True))
-    return Partition(directory.name, kept, validation, "one file per device")
+    return Partition(directory.name, tuple(kept), validation, "one file per device")
+
+
+def _target_form(examples: Examples) -> tuple[object, ...]:
+    """Return a value that is equal for examples whose targets and sample weights can be concatenated."""
+    if examples.w is None:
+        return (examples.y.shape[1:],)
+    return examples.y.shape[1:], examples.w.dtype, examples.w.shape[1:]
 
 
 def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig, notes: list[str]) -> list[Examples]:

@@ -138,11 +138,18 @@ def partition(
     if is_dataset(x):
         # One device's memory limit does not apply to the data of a whole fleet.
         x, y, weights = _read_dataset(x, DataConfig(max_mib=1 << 20), "partition")
-        sample_weight = weights if sample_weight is None else sample_weight
-    xs = _for_each(np.asarray(next(iter(x.values()))), x, "x") if isinstance(x, Mapping) else np.asarray(x)
+        if sample_weight is None:
+            sample_weight = weights
+    if isinstance(x, Mapping):
+        first_input = next(iter(x.values()))
+        xs = _for_each(np.asarray(first_input), x, "x")
+    else:
+        xs = np.asarray(x)
     rng = np.random.default_rng(seed)
     ys = None if y is None else _for_each(xs, y, "y")
-    arrays = (xs, ys) if sample_weight is None else (xs, ys, _for_each(xs, sample_weight, "sample_weight"))
+    arrays = [xs, ys]
+    if sample_weight is not None:
+        arrays.append(_for_each(xs, sample_weight, "sample_weight"))
 
     def take(rows: Array) -> tuple[Any, ...]:
         return tuple(None if each is None else each[rows] for each in arrays)
@@ -151,15 +158,17 @@ def partition(
         column = np.asarray(by)
         if column.shape != (len(xs),):
             raise ConfigError(f"`by` has shape {column.shape}. Pass one value for each of the {len(xs)} examples")
-        if any(each is None or (isinstance(each, float) and np.isnan(each)) for each in column.tolist()):
-            raise ConfigError("`by` has missing values. Fill them in, or drop those examples")
+        for value in column.tolist():
+            if value is None or (isinstance(value, float) and np.isnan(value)):
+                raise ConfigError("`by` has missing values. Fill them in, or drop those examples")
         names = np.unique(column)
         if devices not in (0, len(names)):
             raise ConfigError(
                 f"the number of distinct values in `by` is {len(names)}, but `devices` is {devices}. Omit `devices`"
             )
         return {str(name): take(column == name) for name in names}
-    classes = datasets.Examples(xs, np.empty((len(xs), 0)) if ys is None else ys).kinds
+    targets = np.empty((len(xs), 0)) if ys is None else ys
+    classes = datasets.Examples(xs, targets).kinds
     match by:
         case "dirichlet":
             parts = schemes.dirichlet(classes, devices, rng, alpha=alpha)

@@ -197,46 +197,68 @@ def build(
     """
     made = [each for each in rounds if each.version]
     participations = sum(each.participants for each in made)
-    trained = [
-        (int(row["train_started"]), int(row["train_ended"]))
-        for status in devices.values()
-        for row in status.get("rounds", [])
-        if row.get("train_started") and row.get("train_ended")
-    ]
+    trained = _training_times(devices)
     scores = [each.score for each in made if each.score is not None]
     rejected: dict[str, int] = {}
     for status in (*devices.values(), *gateways.values(), coordinator):
         for reason, count in status.get("rejected", {}).items():
             rejected[reason] = rejected.get(reason, 0) + count
-    upstream = [status.get("wire_upstream", status.get("wire", {})) for status in gateways.values()]
+    baseline = None
+    patch_bytes = seconds = overhead_seconds = 0.0
+    if made:
+        baseline = made[-1].baseline
+        patch_bytes = statistics.fmean(each.patch_bytes for each in made)
+        seconds = statistics.median(each.seconds for each in made)
+        overhead_seconds = statistics.median(overhead(made, trained))
+    update_bytes = sum(each.update_bytes for each in made)
+    memory_peaks = [float(status.get("rss_mb_max", 0)) for status in devices.values()]
+    device_models = {name: str(status.get("model_sha256", "")) for name, status in devices.items()}
     return Report(
         final_score=scores[-1] if scores else None,
         score_by_round=scores,
-        baseline_error=made[-1].baseline if made else None,
+        baseline_error=baseline,
         rounds=len(made),
         devices=len(devices),
         gateways=len(gateways),
         parameters=parameters,
-        update_bytes_mean=sum(each.update_bytes for each in made) / max(1, participations),
-        patch_bytes_mean=statistics.fmean(each.patch_bytes for each in made) if made else 0.0,
+        update_bytes_mean=update_bytes / max(1, participations),
+        patch_bytes_mean=patch_bytes,
         wire_bytes_up=_sum(devices, "sent"),
         wire_bytes_down=_sum(devices, "received"),
-        gateway_bytes_up=sum(int(wire.get("sent", 0)) for wire in upstream),
-        gateway_bytes_down=sum(int(wire.get("received", 0)) for wire in upstream),
+        gateway_bytes_up=_sum_upstream(gateways, "sent"),
+        gateway_bytes_down=_sum_upstream(gateways, "received"),
         float32_bytes_up=_FLOAT32 * parameters * participations,
         # With float32, every device would need the whole model before each round.
         float32_bytes_down=_FLOAT32 * parameters * len(devices) * len(made),
-        seconds_per_round_median=statistics.median(each.seconds for each in made) if made else 0.0,
-        overhead_seconds_per_round_median=statistics.median(overhead(made, trained)) if made else 0.0,
-        device_rss_mb_max=max((float(status.get("rss_mb_max", 0)) for status in devices.values()), default=0.0),
+        seconds_per_round_median=seconds,
+        overhead_seconds_per_round_median=overhead_seconds,
+        device_rss_mb_max=max(memory_peaks, default=0.0),
         model_sha256=str(coordinator.get("model_sha256", "")),
-        device_model_sha256={name: str(status.get("model_sha256", "")) for name, status in devices.items()},
+        device_model_sha256=device_models,
         rejected=rejected,
         wire_by_round=[
             {"round": each.round, each.metric: each.score, "up": each.wire_up, "down": each.wire_down} for each in made
         ],
         **facts,
     )
+
+
+def _training_times(devices: Mapping[str, Mapping[str, Any]]) -> list[tuple[int, int]]:
+    """Return the start and end of each training that a device has completed."""
+    times = []
+    for status in devices.values():
+        for row in status.get("rounds", []):
+            if row.get("train_started") and row.get("train_ended"):
+                times.append((int(row["train_started"]), int(row["train_ended"])))
+    return times
+
+
+def _sum_upstream(gateways: Mapping[str, Mapping[str, Any]], direction: str) -> int:
+    total = 0
+    for status in gateways.values():
+        wire = status.get("wire_upstream", status.get("wire", {}))
+        total += int(wire.get(direction, 0))
+    return total
 
 
 def _sum(statuses: Mapping[str, Mapping[str, Any]], direction: str) -> int:

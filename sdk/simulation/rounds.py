@@ -72,30 +72,37 @@ class SimulatedRounds:
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
-        began, config = time.perf_counter(), self.config
+        began = time.perf_counter()
+        config = self.config
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen, by_site=gateways_add_noise(ring) or config.aggregation.minimum_cohort > 1)
         self._warn(results)
         self._warn_of_units(results)
-        reports = {name: words for each in results for name, words in each.reports.items()}
+        reports: dict[str, Words] = {}
+        for result in results:
+            reports.update(result.reports)
         site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
         # The contributors of a replayed round have passed the norm check already.
         if self._checks_norms and only is None:
             robust.leave_out_outliers(results, site_of, signed.plan, ring)
         if signed.plan.robust is not Robust.NONE:
             results = robust.by_site(results, site_of)
+            rule = signed.plan.robust if self._checks_norms else Robust.NONE
             for site in results:
-                robust.add_up(site, signed.plan.robust if self._checks_norms else Robust.NONE, ring)
-        missing.update(reason for each in results for reason in each.declined.values())
-        sizes = Counter(site_of[name] for each in results for name in each.seconds)
-        short = {site for site, size in sizes.items() if size < config.aggregation.minimum_cohort}
-        if only is None and short and len(sizes) > 1:
-            missing[str(RejectReason.BELOW_MINIMUM)] += sum(sizes[site] for site in short)
-            results = [each for each in results if not any(site_of[name] in short for name in each.seconds)]
-        seconds = {name: took for each in results for name, took in each.seconds.items()}
+                robust.add_up(site, rule, ring)
+        for result in results:
+            missing.update(result.declined.values())
+        if only is None:
+            results = self._without_small_sites(results, site_of, missing)
+        seconds: dict[str, float] = {}
+        for result in results:
+            seconds.update(result.seconds)
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
-        longest = config.deadline if missing[RejectReason.LATE] else max(seconds.values(), default=0.0)
+        if missing[RejectReason.LATE]:
+            longest = config.deadline
+        else:
+            longest = max(seconds.values(), default=0.0)
         row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),
@@ -105,17 +112,36 @@ class SimulatedRounds:
         }
         setting, needed = max(config.minimum_contributors.items(), key=lambda each: each[1])
         if len(seconds) < needed:
-            shortage = f"only {len(seconds)} of {needed} required contributors ({setting})"
-            reason = "; ".join(filter(None, (shortage, tally(missing))))
+            reason = f"only {len(seconds)} of {needed} required contributors ({setting})"
+            if causes := tally(missing):
+                reason += f"; {causes}"
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
-            sites = self._sites(ring, {name: words for name, words in reports.items() if name in seconds})
-            row |= self._step(signed, ring, results, sites) | {"participants": tuple(sorted(seconds))}
+            counted = {name: words for name, words in reports.items() if name in seconds}
+            row |= self._step(signed, ring, results, self._sites(ring, counted))
+            row["participants"] = tuple(sorted(seconds))
         if self.scaffold:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
             row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)
             row["bytes_up"] += 4 * signed.plan.train.dimension * len(seconds)
         return make_row({"participants": (), "limits": (), **row, "seconds": time.perf_counter() - began})
+
+    def _without_small_sites(
+        self, results: list[TaskResult], site_of: Mapping[str, str], missing: Counter[str]
+    ) -> list[TaskResult]:
+        """Leave out the sites below the minimum cohort, and add their devices to ``missing``. A single site stays."""
+        sizes: Counter[str] = Counter()
+        for result in results:
+            sizes.update(site_of[name] for name in result.seconds)
+        small = {site for site, size in sizes.items() if size < self.config.aggregation.minimum_cohort}
+        if not small or len(sizes) == 1:
+            return results
+        missing[str(RejectReason.BELOW_MINIMUM)] += sum(sizes[site] for site in small)
+        kept = []
+        for result in results:
+            if small.isdisjoint(site_of[name] for name in result.seconds):
+                kept.append(result)
+        return kept
 
     @property
     def _checks_norms(self) -> bool:

@@ -146,19 +146,10 @@ def simulate(
     if clients := flower.trainer_for(named):
         if trainer is not None or validation is not None:
             raise ConfigError("Flower clients train and evaluate the model themselves. Omit `trainer` and `validation`")
-        trainer, named = clients, dict.fromkeys(named, ())
+        trainer = clients
+        named = dict.fromkeys(named, ())
     devices = _devices(named, device_labels or {}, defaults)
-    if isinstance(server, str):
-        if server in ("adam", "yogi", "adagrad"):
-            raise ConfigError(
-                f"server: {server} needs a learning rate. Pass {{'name': {server!r}, 'learning_rate': 0.01}}"
-            )
-        server = {"factory" if ":" in server else "name": server}
-    if isinstance(server, type):
-        raise ConfigError(
-            f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
-        )
-    strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
+    strategy, optimizer = _strategy_or_optimizer(server)
     sites = Counter(device.labels.get(SITE) for device in devices)
     table = _with_defaults(given, list(sites.values()), combines=combine is not None)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
@@ -171,7 +162,8 @@ def simulate(
         "exact_statistics": True,
     }
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
-    evaluator, sources = None, [device.data for device in devices]
+    evaluator = None
+    sources = [device.data for device in devices]
     if pytorch.is_module(model):
         model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(named[devices[0].id]))
     start = as_run(model, seed=seed, data=sources[0])
@@ -182,33 +174,36 @@ def simulate(
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
-    if short := sorted(
-        str(site) for site, size in sites.items() if size < configured.rounds.aggregation.minimum_cohort
-    ):
-        text = f"these sites have fewer devices than minimum_cohort, and do not train: {', '.join(short)}"
-        warnings.warn(f"{text}. Give more devices the same label `site`", stacklevel=2)
+    _warn_of_small_sites(sites, configured.rounds.aggregation.minimum_cohort)
     check_sites(configured.rounds, len(sites))
     _check_executors(executor, devices)
     lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
-    if progress and lowered and (warning := cohort_warning(configured.rounds.aggregation.minimum_cohort)):
-        print(warning, flush=True)
+    if progress and lowered:
+        warning = cohort_warning(configured.rounds.aggregation.minimum_cohort)
+        if warning:
+            print(warning, flush=True)
+    source = None
     if validation is not None:
-        sources.append(source := DataSource.of(validation, defaults, name="validation"))
+        source = DataSource.of(validation, defaults, name="validation")
+        sources.append(source)
         evaluator = Evaluator(source.config, arrays=source.arrays, module=start.module)
         evaluator.evaluate(start.model, start.card)
-    recorded = recorded_rounds(Path(replay)) if replay and checkpoint is None else []
+    recorded = []
+    if replay and checkpoint is None:
+        recorded = recorded_rounds(Path(replay))
     experiment = Experiment(
         initial=InitialModel(start.model, start.card, start.module),
         config=configured.rounds,
         devices={device.id: device.data for device in devices},
         labels={device.id: device.labels for device in devices},
-        validation=None if validation is None else sources[-1],
+        validation=source,
         seed=seed,
         trainer=trainer,
         earlier=len(start.history),
         recorded={signed.plan.round: signed.plan.train for signed, _ in recorded},
     )
-    run, kept = replace(start, experiment=experiment), None
+    run = replace(start, experiment=experiment)
+    kept = None
     if checkpoint is not None:
         if configured.rounds.privacy or replay or strategy is not None:
             raise ConfigError("`checkpoint` cannot be combined with `privacy`, `replay` or a custom server object")
@@ -226,7 +221,10 @@ def simulate(
             return run
     workers = workers or os.cpu_count() or 1
     # Each task opens the model file. With a frozen base, that takes longer than a device's training.
-    tasks = workers if run.card.features and executor is None else _TASKS_PER_WORKER * workers
+    if run.card.features and executor is None:
+        tasks = workers
+    else:
+        tasks = _TASKS_PER_WORKER * workers
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
         if run.card.features:
@@ -234,7 +232,8 @@ def simulate(
         blobs = BlobStore(directory / "blobs")
         store = stack.enter_context(closing(CoordinatorStore("sqlite://", blobs)))
         if not isinstance(executor, Mapping):
-            executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
+            if not executor:
+                executor = stack.enter_context(ThreadPoolExecutor(workers))
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
             server=SimulatedServer(run, configured, store, strategy, limits),
@@ -251,7 +250,8 @@ def simulate(
         )
         plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
         stack.enter_context(reported)
-        warned, limited = set[str](), list[tuple[str, ...]]()
+        warned: set[str] = set()
+        limited: list[tuple[str, ...]] = []
         for row in _rows(simulated, plans, first=len(start.history)):
             if row["version"]:
                 limited.append(row["limits"])
@@ -263,13 +263,41 @@ def simulate(
             reported.on_round_end(row)
             if stop is not None and stop(row):
                 break
-        reported.result = run = simulated.finish()
+        run = simulated.finish()
+        reported.result = run
         if kept is not None:
             # After aborted rounds, the next call tries again: their cause may have been fixed.
             kept.store(run, finished=not run.history[-1]["reason"])
     if BASELINE_WARNING in run.warnings:
         warnings.warn(BASELINE_WARNING, stacklevel=2)
     return run
+
+
+def _strategy_or_optimizer(
+    server: str | Mapping[str, Any] | Strategy,
+) -> tuple[Strategy | None, Mapping[str, Any] | None]:
+    """Return the argument ``server`` as either a custom object or an ``[optimizer]`` table."""
+    if isinstance(server, str):
+        if server in ("adam", "yogi", "adagrad"):
+            raise ConfigError(
+                f"server: {server} needs a learning rate. Pass {{'name': {server!r}, 'learning_rate': 0.01}}"
+            )
+        key = "factory" if ":" in server else "name"
+        return None, {key: server}
+    if isinstance(server, type):
+        raise ConfigError(
+            f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
+        )
+    if isinstance(server, Mapping):
+        return None, server
+    return server, None
+
+
+def _warn_of_small_sites(sizes: Mapping[str | None, int], cohort: int) -> None:
+    small = sorted(str(site) for site, size in sizes.items() if size < cohort)
+    if small:
+        text = f"these sites have fewer devices than minimum_cohort, and do not train: {', '.join(small)}"
+        warnings.warn(f"{text}. Give more devices the same label `site`", stacklevel=3)
 
 
 def _with_defaults(given: dict[str, Any], sites: list[int], *, combines: bool) -> dict[str, Any]:

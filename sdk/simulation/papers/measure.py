@@ -106,6 +106,10 @@ class Bench:
 
     def _federated(self, run: Run, table: Table, stages: Sequence[Settings]) -> Measured:
         classes = dict(zip(self._data.devices, itertools.cycle(table.speeds), strict=False))
+
+        def pace(device: str, _round: int) -> float:
+            return table.speeds[classes[device]]
+
         common: dict[str, Any] = {
             "validation": self._data.test,
             "holdout": 0,
@@ -114,7 +118,7 @@ class Bench:
             "policy": {"same_work": False, "largest_step": 0.0},
             "seed": self._seed,
             "device_labels": {device: {"class": name} for device, name in classes.items()},
-            "pace": (lambda device, _: table.speeds[classes[device]]) if classes else None,
+            "pace": pace if classes else None,
             "progress": False,
             "stop": lambda row: self._show(f"  {progress_line(row)}"),
         }
@@ -128,11 +132,16 @@ class Bench:
         made = [row for row in run.history if not row["reason"]]
         if not made:
             raise ConfigError(f"every round was aborted: {run.history[-1]['reason']}")
-        return Measured(
-            **{name: [row[name] or 0 for row in made] for name in ("accuracy", "examples", "bytes_up", "bytes_down")},
-            fleet_seconds=[row["fleet_seconds"] for row in made if classes],
-            rounds_of=dict(Counter(device for row in made for device in row["participants"])),
-        )
+        columns = {}
+        for name in ("accuracy", "examples", "bytes_up", "bytes_down"):
+            columns[name] = [row[name] or 0 for row in made]
+        fleet_seconds = []
+        rounds_of: Counter[str] = Counter()
+        for row in made:
+            rounds_of.update(row["participants"])
+            if classes:
+                fleet_seconds.append(row["fleet_seconds"])
+        return Measured(**columns, fleet_seconds=fleet_seconds, rounds_of=dict(rounds_of))
 
     def _central(self, start: Run, federated: Measured) -> Measured:
         data = baselines.pool([Dataset(x, y) for x, y in self._data.devices.values()])
