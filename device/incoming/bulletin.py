@@ -97,9 +97,18 @@ class BulletinReader:
         unanswered = [topic for topic in self._fetchable if topic in self._unanswered]
         missing = [self._topic(entry) for entry in self._latest.entries if not self.cache.has(entry)]
         wanted = list(dict.fromkeys(unanswered + missing))[:MOST_FETCHED]
-        if done := [topic for topic in self._subscribed if topic not in wanted]:
+        done = [topic for topic in self._subscribed if topic not in wanted]
+        if done:
             self._session.unsubscribe(*done)
-        recent = {topic: at for topic, at in self._subscribed.items() if 0 <= now - at < FETCH_AGAIN}
-        self._subscribed = {topic: recent.get(topic, now) for topic in wanted}
-        if new := [topic for topic in wanted if topic not in recent]:
+        subscribed = {}
+        new = []
+        for topic in wanted:
+            since = self._subscribed.get(topic)
+            if since is not None and 0 <= now - since < FETCH_AGAIN:
+                subscribed[topic] = since
+            else:
+                subscribed[topic] = now
+                new.append(topic)
+        self._subscribed = subscribed
+        if new:
             self._session.subscribe(*new)

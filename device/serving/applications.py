@@ -75,8 +75,10 @@ def choose(
 def files_to_compare(analytics: AnalyticsQuery, store: DeviceStore, directory: ReleaseDirectory) -> tuple[Path, ...]:
     """Return the files of the two versions that an analytics query compares; empty unless both are on this device."""
     current = directory.current()
-    released = () if current is None else current.kept()
     files = {model.sha256.hex(): store.model_path(model) for model in store.models}
-    files |= {each.fleet_sha256: each.fleet_model for each in released}
-    found = tuple(files[name] for each in analytics.compare if (name := each.sha256.hex()) in files)
+    if current is not None:
+        for released in current.kept():
+            files[released.fleet_sha256] = released.fleet_model
+    wanted = [each.sha256.hex() for each in analytics.compare]
+    found = tuple(files[name] for name in wanted if name in files)
     return found if len(found) == 2 else ()

@@ -115,8 +115,10 @@ class Outbox:
             answers: all known answers with their outcomes, including those that have a file.
         """
         latest = max((each.round for each in answers), default=0)
-        needed = sorted((each for each in answers if _is_needed(each, latest)), key=lambda each: each.round)
-        surplus = [each for each in needed if each.kind is AnswerKind.UPDATE][:-KEPT]
+        needed = [each for each in answers if _is_needed(each, latest)]
+        updates = [each for each in needed if each.kind is AnswerKind.UPDATE]
+        updates.sort(key=lambda each: each.round)
+        surplus = updates[:-KEPT]
         kept = {each.plan for each in needed if each not in surplus}
         self.discard([plan for plan in self._files if plan not in kept])
 
