@@ -87,17 +87,29 @@ def _users(inventory: Inventory, sites: list[str]) -> dict[str, list[AclRule]]:
     users = {}
     for name, rules in sorted(permissions(inventory).items()):
         is_device = inventory.members.get(name) in covered
-        if is_device and name not in others:
-            continue
-        granted = {rule.topic_filter for rule in rules}
-        # An identity that belongs to the site reads its broadcasts anyway, and must only not act as a device there.
-        denied = [f"{root}/{MemberKind.DEVICE}/{name}/#" if f"{root}/b/#" in granted else f"{root}/#" for root in roots]
-        users[name] = rules if is_device else [*rules, *(AclRule(Access.DENY, each) for each in denied)]
+        if not is_device:
+            users[name] = [*rules, *_denials(name, rules, roots)]
+        elif name in others:
+            users[name] = rules
     if sites:
         # These come last, because each line of a block costs Mosquitto a search through all blocks before it.
         everything = AclRule(Access.DENY, prefixed(inventory.topic_prefix, f"{PREFIX}/{inventory.fleet}/#"))
-        users |= {name: [everything] for name in sorted(inventory.denied)}
+        for name in sorted(inventory.denied):
+            users[name] = [everything]
     return users
+
+
+def _denials(name: str, rules: list[AclRule], roots: list[str]) -> list[AclRule]:
+    """Return the rules that keep an identity from using the devices' patterns under these roots."""
+    granted = {rule.topic_filter for rule in rules}
+    denials = []
+    for root in roots:
+        # An identity that belongs to the site reads its broadcasts anyway, and must only not act as a device there.
+        if f"{root}/b/#" in granted:
+            denials.append(AclRule(Access.DENY, f"{root}/{MemberKind.DEVICE}/{name}/#"))
+        else:
+            denials.append(AclRule(Access.DENY, f"{root}/#"))
+    return denials
 
 
 def _lines(word: str, rules: list[AclRule]) -> str:
