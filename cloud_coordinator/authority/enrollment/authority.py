@@ -47,9 +47,14 @@ def public_files(keyring: Keyring) -> dict[str, bytes]:
     Raises:
         ConfigError: the registry has no coordinator or gateway yet.
     """
-    inventory, network = inventory_of(keyring), Network.load(keyring.directory)
+    inventory = inventory_of(keyring)
+    network = Network.load(keyring.directory)
     live = {each.id for each in keyring.members if not each.revoked}
-    brokers = {site: each if each.id in live else replace(each, key="") for site, each in network.brokers.items()}
+    brokers = {}
+    for site, broker in network.brokers.items():
+        if broker.id not in live:
+            broker = replace(broker, key="")
+        brokers[site] = broker
     found = {
         INVENTORY: render_inventory(inventory).encode(),
         BUNDLE: (keyring.directory / "tls" / f"bundle-{BrokerPort.SITE}.crt").read_bytes(),
@@ -58,14 +63,17 @@ def public_files(keyring: Keyring) -> dict[str, bytes]:
     }
     for site in brokers:
         served = [each for each in inventory.sites if network.broker_site(each) == site]
-        text = render_inventory(inventory_of(keyring, sites=served, list_devices=False)) if served else ""
+        text = ""
+        if served:
+            text = render_inventory(inventory_of(keyring, sites=served, list_devices=False))
         found[site_inventory(site)] = text.encode()
     enrollers = (each for each in keyring.members if each.role is MemberRole.ENROLLER)
     found[ISSUERS] = b"".join(bytes.fromhex(each.public_key) for each in enrollers)
     # The hub stores the files in this order. Without its move, a device would appear to be revoked.
     if (keyring.directory / MOVES).exists():
         found[MOVES] = (keyring.directory / MOVES).read_bytes()
-    if (signed := keyring.revocations()) is not None:
+    signed = keyring.revocations()
+    if signed is not None:
         found[REVOCATIONS] = signed
     return found
 

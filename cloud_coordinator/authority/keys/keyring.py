@@ -514,35 +514,28 @@ class Keyring:
         more_devices: Sequence[str] = (),
     ) -> None:
         """Bring both lists in line with the registry; a new list is signed only if its content changes."""
-        void = [member for member in members if member.revoked]
-        if void:
-            # A name has at most one valid certificate, because `issue` rejects a second.
-            names = {member.id for member in void} - {member.id for member in members if not member.revoked}
-            # After a crash in `issue`, a member may have no TLS certificate.
-            authorities.revoke(*names.intersection(each.name for each in authorities.ledger.values()), now=now)
-            authorities.write_crl(now=now)
+        has_revoked = any(member.revoked for member in members)
+        if has_revoked:
+            _revoke_tls_certificates(members, authorities, now=now)
         known = [each for each in (self._listed(), active) if each is not None]
-        # An expired certificate needs no entry, and a broker has no fleet certificate to revoke. Other entries of the
-        # list are kept: an enrolled device, an invitation, or a member that this registry has lost.
-        own = {m.serial for m in void if m.role.certified is not None and m.not_after > now}
-        expired = {m.serial for m in members if m.not_after <= now}
-        listed = {serial for each in known for serial in each.serials}.union(more) - expired
-        # The entry of an invitation replaces those of its devices.
-        invitations = {serial for serial in listed if serial >= SERIALS and not serial % SERIALS}
-        covered = RevokedSerials(invitations)
-        serials = tuple(sorted(own | invitations | {serial for serial in listed if serial not in covered}))
-        enrolled = tuple(sorted({name for each in known for name in each.devices}.union(more_devices)))
+        # Earlier entries are kept: an enrolled device, an invitation, or a member that this registry has lost.
+        listed = set(more)
+        listed_devices = set(more_devices)
+        for each in known:
+            listed.update(each.serials)
+            listed_devices.update(each.devices)
+        # An expired certificate needs no entry.
+        listed -= {member.serial for member in members if member.not_after <= now}
+        serials = _revoked_serials(members, listed, now=now)
+        enrolled = tuple(sorted(listed_devices))
         # Invitations admit devices alone. A serial number that this registry has lost may be a gateway's.
         devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
         needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
         latest = max(known, key=lambda each: each.version, default=Revocations(version=1))
-        if not void and not listed and not enrolled:
+        if not has_revoked and not listed and not enrolled:
             return
-        if latest == self._listed() and (latest.serials, latest.for_devices, latest.devices) == (
-            serials,
-            needed,
-            enrolled,
-        ):
+        has_same_entries = (latest.serials, latest.for_devices, latest.devices) == (serials, needed, enrolled)
+        if latest == self._listed() and has_same_entries:
             return
         # Members ignore a list whose version they know, so the version must be above every published one.
         version = latest.version + 1 if known else 1
@@ -609,3 +602,27 @@ class Keyring:
     def _locked(self) -> AbstractContextManager[None]:
         """Lock the directory for one writer: two would assign the same serial numbers."""
         return lock_file(self.directory / ".lock", wait=True)
+
+
+def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki, *, now: int) -> None:
+    # A name has at most one valid certificate, because `issue` rejects a second.
+    revoked = {member.id for member in members if member.revoked}
+    live = {member.id for member in members if not member.revoked}
+    # After a crash in `issue`, a member may have no TLS certificate.
+    certified = [each.name for each in authorities.ledger.values()]
+    names = (revoked - live).intersection(certified)
+    authorities.revoke(*names, now=now)
+    authorities.write_crl(now=now)
+
+
+def _revoked_serials(members: Sequence[IssuedIdentity], listed: set[int], *, now: int) -> tuple[int, ...]:
+    """Return the serial numbers of a new revocation list: the ``listed`` ones, and those of revoked members."""
+    # The entry of an invitation replaces those of its devices.
+    invitations = {serial for serial in listed if serial >= SERIALS and not serial % SERIALS}
+    covered = RevokedSerials(invitations)
+    serials = {serial for serial in listed if serial not in covered}
+    for member in members:
+        # A broker has no fleet certificate to revoke.
+        if member.revoked and member.role.certified is not None and member.not_after > now:
+            serials.add(member.serial)
+    return tuple(sorted(serials | invitations))

@@ -125,19 +125,21 @@ class Owners:
                 raise ConfigError(
                     f"{role}: the threshold ({threshold}) must be between 1 and the number of keys ({count})"
                 )
-        names = {role: [role] for role in ROLES} | {
-            role: [f"{role}-{number}" for number in range(1, count + 1)]
-            for role, (_, count) in zip(OFFLINE, (root, targets), strict=True)
-        }
-        private = {name: _new_key(directory, name, passphrase) for role in ROLES for name in names[role]}
-        made = {role: [Ed25519Key.of(private[name].public, name) for name in names[role]] for role in ROLES}
+        names = {role: [role] for role in ROLES}
+        for role, (_, count) in zip(OFFLINE, (root, targets), strict=True):
+            names[role] = [f"{role}-{number}" for number in range(1, count + 1)]
         thresholds = {Root.type: root[0], Targets.type: targets[0]}
-        signers = {role: Signers(keys=made[role], threshold=thresholds.get(role, 1)) for role in ROLES}
+        private = {}
+        signers = {}
+        for role in ROLES:
+            private[role] = {name: _new_key(directory, name, passphrase) for name in names[role]}
+            public = [Ed25519Key.of(key.public, name) for name, key in private[role].items()]
+            signers[role] = Signers(keys=public, threshold=thresholds.get(role, 1))
         first = authoring.root(1, now + METADATA_DAYS * DAY, signers)
-        tuf.sign(first, *(private[name] for name in names[Root.type]))
+        tuf.sign(first, *private[Root.type].values())
         named = _files(policy, online.authorities)
         word = authoring.targets(1, now + METADATA_DAYS * DAY, named, rounds=_public(online.coordinators))
-        tuf.sign(word, *(private[name] for name in names[Targets.type]))
+        tuf.sign(word, *private[Targets.type].values())
         for path, data in named.items():
             write_atomic(directory / path, data)
         write_atomic(directory / "targets.json", word.to_bytes())

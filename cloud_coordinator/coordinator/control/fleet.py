@@ -47,21 +47,35 @@ class FleetCommands:
 
     def gateways(self, query: commands.ListGateways) -> GatewayPage:
         """Return a page of gateways, and totals of the whole fleet."""
-        fleet, limit = self.fleet, min(query.limit, report.MAX_ROWS)
+        fleet = self.fleet
+        limit = min(query.limit, report.MAX_ROWS)
         names = fleet.presences.keys() | fleet.device_counts.keys()
         left = sorted(name for name in names if name > query.after)
-        counts, quarantined = fleet.device_counts.items(), sorted(self.quarantine.devices.items())
+        gateways = tuple(self._gateway(name) for name in left[:limit])
+        devices = 0
+        devices_ready = 0
+        for name, count in fleet.device_counts.items():
+            devices += count.devices
+            if fleet.state(name) is MemberState.READY:
+                devices_ready += count.ready
+        status = None
+        if query.with_status:
+            status = replace(self.status.current(), history=(), audit="")
         return GatewayPage(
-            gateways=tuple(map(self._gateway, left[:limit])),
+            gateways=gateways,
             next=left[limit - 1] if len(left) > limit else "",
             gateways_total=len(names),
-            quarantined=tuple(
-                QuarantineRow(device=device, reason=entry.reason, since=entry.since, round=entry.round, by=entry.by)
-                for device, entry in quarantined[: report.MAX_ROWS]
-            ),
-            devices=sum(count.devices for _, count in counts),
-            devices_ready=sum(count.ready for name, count in counts if fleet.state(name) is MemberState.READY),
-            status=replace(self.status.current(), history=(), audit="") if query.with_status else None,
+            quarantined=self._quarantine_rows(),
+            devices=devices,
+            devices_ready=devices_ready,
+            status=status,
+        )
+
+    def _quarantine_rows(self) -> tuple[QuarantineRow, ...]:
+        entries = sorted(self.quarantine.devices.items())[: report.MAX_ROWS]
+        return tuple(
+            QuarantineRow(device=device, reason=entry.reason, since=entry.since, round=entry.round, by=entry.by)
+            for device, entry in entries
         )
 
     async def devices(self, query: commands.ListDevices) -> DevicePage:

@@ -108,7 +108,13 @@ class ModelCommands:
     def show(self, command: commands.ShowVersion) -> VersionDetails:
         """Return one version with facts from its card and its round."""
         record = find_version(self.store, command.version)
-        card, round_ = self.versions.card(record), self.store.round(record.round) if record.round else None
+        card = self.versions.card(record)
+        round_ = self.store.round(record.round) if record.round else None
+        seconds = update_bytes = privacy = None
+        if round_ is not None:
+            seconds = (round_.closed - round_.opened) / 1000
+            update_bytes = round_.update_bytes
+            privacy = round_.privacy
         return VersionDetails(
             **vars(report.version_row(record)),
             parameters=card.parameters,
@@ -116,9 +122,9 @@ class ModelCommands:
             classes=card.classes,
             tensors=len(card.tensors),
             file=None if record.file is None else str(self.blobs.path(record.file)),
-            round_seconds=None if round_ is None else (round_.closed - round_.opened) / 1000,
-            update_bytes_total=None if round_ is None else round_.update_bytes,
-            privacy=None if round_ is None else round_.privacy,
+            round_seconds=seconds,
+            update_bytes_total=update_bytes,
+            privacy=privacy,
         )
 
     def upload(self, part: commands.UploadPart, operator: str) -> Empty:

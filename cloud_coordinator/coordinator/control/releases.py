@@ -174,20 +174,28 @@ class ReleaseCommands:
             raise CommandError("no_such_site", f"there is no site {site!r}. Known sites: {', '.join(sorted(known))}")
 
     def _row(self, record: ReleaseRecord) -> ReleaseRow:
-        release, in_use = record.release, record.stage in (ReleaseStage.CANARY, ReleaseStage.ACTIVE)
-        verdict = Verdict.of(release, self.fleet.lists.values()) if in_use else None
+        release = record.release
+        devices = held_back = rollout = None
+        if record.stage in (ReleaseStage.CANARY, ReleaseStage.ACTIVE):
+            verdict = Verdict.of(release, self.fleet.lists.values())
+            devices = verdict.devices
+            held_back = dict(verdict.held_back)
+            rollout = rollout_of(release, self.registry.releases.named, self.fleet.lists.values())
+        comparison = None
+        if record.comparison is not None:
+            comparison = ComparisonRow(**asdict(record.comparison))
         return ReleaseRow(
             version=release.version,
             state=record.stage.value,
             decided=release.decided,
             score=record.score if record.metric else None,
             metric=record.metric,
-            comparison=None if record.comparison is None else ComparisonRow(**asdict(record.comparison)),
+            comparison=comparison,
             reason=record.reason,
             fraction=release.fraction,
             labels=release.labels,
             sites=release.sites,
-            devices=None if verdict is None else verdict.devices,
-            held_back=None if verdict is None else dict(verdict.held_back),
-            rollout=rollout_of(release, self.registry.releases.named, self.fleet.lists.values()) if in_use else None,
+            devices=devices,
+            held_back=held_back,
+            rollout=rollout,
         )

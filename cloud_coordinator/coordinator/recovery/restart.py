@@ -8,7 +8,7 @@ from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.shared.wire.metric import Score
 
 
@@ -32,20 +32,37 @@ def restore_machine(
         run = RunRequest(config=defaults)
     rounds = store.rounds(limit=HISTORY)
     last = rounds[0] if rounds else None
-    store.drop_seals(but=0 if last is None or last.outcome else last.number)
     round_ = None
-    if last is not None and not last.outcome:
-        asked = None if last.trains else run.measurement
-        round_ = active.restore(last, asked.apply(run.config) if asked else run.config)
-    made = next((each for each in rounds if each.number >= run.first_round and each.version), None)
-    trained = (each for each in rounds if each.trains)
+    if last is None or last.outcome:
+        store.drop_seals(but=0)
+    else:
+        store.drop_seals(but=last.number)
+        config = run.config
+        if not last.trains and run.measurement:
+            config = run.measurement.apply(config)
+        round_ = active.restore(last, config)
+    of_this_run = [each for each in rounds if each.number >= run.first_round]
     return CoordinatorMachine(
         run=run,
         has_model=latest is not None,
         last_round=0 if last is None else last.number,
         made=store.made_since(run.first_round),
-        # The score is that of the latest version, unless an operator has replaced it since.
-        score=Score.of(made.report) if made and latest and made.version == latest.version else None,
+        score=_latest_score(of_this_run, latest),
         round_=round_,
-        closed=next((each.closed for each in trained if each.number >= run.first_round), 0),
+        closed=_last_training_closed(of_this_run),
     )
+
+
+def _latest_score(newest_first: list[RoundRecord], latest: VersionRecord | None) -> Score | None:
+    """Return the score of the last version that these rounds made, unless an operator has replaced it since."""
+    made = [each for each in newest_first if each.version]
+    if made and latest and made[0].version == latest.version:
+        return Score.of(made[0].report)
+    return None
+
+
+def _last_training_closed(newest_first: list[RoundRecord]) -> int:
+    for each in newest_first:
+        if each.trains:
+            return each.closed
+    return 0

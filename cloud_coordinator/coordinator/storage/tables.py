@@ -360,19 +360,26 @@ def _plain_members(members: tuple[UpdateHeader, ...]) -> list[Any]:
 
 
 def _members(plain: list[Any]) -> tuple[UpdateHeader, ...]:
+    return tuple(_member(row) for row in plain)
+
+
+def _member(row: list[Any]) -> UpdateHeader:
+    device, site, message_id, header, size, *more = row
     # Rows of earlier versions lack the last fields.
-    return tuple(
-        UpdateHeader(
-            device=device,
-            site=site,
-            owner=more[0] if more else "",
-            message_id=MessageId(message_id),
-            header=Digest(header),
-            size=size,
-            signed_at=more[1] if len(more) > 1 else 0,
-            usage=Usage(*more[2]) if len(more) > 2 and more[2] else None,
-        )
-        for device, site, message_id, header, size, *more in plain
+    owner = more[0] if more else ""
+    signed_at = more[1] if len(more) > 1 else 0
+    usage = None
+    if len(more) > 2 and more[2]:
+        usage = Usage(*more[2])
+    return UpdateHeader(
+        device=device,
+        site=site,
+        owner=owner,
+        message_id=MessageId(message_id),
+        header=Digest(header),
+        size=size,
+        signed_at=signed_at,
+        usage=usage,
     )
 
 

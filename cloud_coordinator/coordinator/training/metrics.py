@@ -105,11 +105,18 @@ class RunMetrics:
         """
         cohort = self.config.aggregation.site_metrics_minimum
         holdout = self._holdout(version, meta, self.config.aggregation.minimum_cohort)
-        by_site = {name: self._holdout(version, each, cohort) for name, each in sites.items() if each.count >= cohort}
-        measured = {name: each for name, each in sorted(by_site.items()) if each.values}
-        detailed = any(each and each.per_class for each in (validation, holdout))
+        measured = {}
+        for site in sorted(sites):
+            if sites[site].count < cohort:
+                continue
+            measurement = self._holdout(version, sites[site], cohort)
+            if measurement.values:
+                measured[site] = measurement
+        class_names: tuple[str, ...] = ()
+        if holdout.per_class or (validation and validation.per_class):
+            class_names = tuple(name[:_NAME] for name in self.card.class_names)
         return MetricReport(
-            class_names=tuple(name[:_NAME] for name in self.card.class_names) if detailed else (),
+            class_names=class_names,
             validation=validation,
             holdout=holdout if holdout.values else None,
             sites=measured,
