@@ -147,6 +147,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.gateways = Participants(attendance[MemberKind.GATEWAY], present=present_gateways, answered=record.children)
 
         self._opened = now
+        self._has_resumed = self.answered > 0
         self._opened_empty = not (present_devices or present_gateways or record.children)
         self._closed_above = False
         self._reconnect_time = 0
@@ -376,6 +377,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             settled=self.context.settled,
             last_start=max(self.devices.last_start, self.context.awake),
             last_answer=self.devices.last_answer,
+            has_resumed=self._has_resumed,
             opened_empty=self._opened_empty,
             must_close=self._closed_above or self.is_full,
         )

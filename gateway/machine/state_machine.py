@@ -441,9 +441,10 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
         level = self.members.level
-        if record.gateways or record.children:
+        if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
-            level = max(level, 1)
+            # Their depth is unknown, but only the coordinator is above a direct gateway, so it can assume the most.
+            level = max(1, record.plan.tiers - 1) if self.context.direct else 1
         self.round = RoundMachine(
             record,
             ring,

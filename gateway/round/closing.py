@@ -31,6 +31,7 @@ class SiteProgress:
         settled: until when presence may be incomplete after the gateway's start.
         last_start: when the last device first became ready, or can have reconnected after an outage.
         last_answer: when the last device answered; 0 if none has since `opened`.
+        has_resumed: whether some devices answered before a restart of the gateway.
         opened_empty: whether no member was ready or asleep when the round opened.
         must_close: whether the sum is full, or the tier above has closed the round.
     """
@@ -44,6 +45,7 @@ class SiteProgress:
     settled: int = 0
     last_start: int = 0
     last_answer: int = 0
+    has_resumed: bool = False
     opened_empty: bool = False
     must_close: bool = False
 
@@ -130,10 +132,10 @@ def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
 
 def _time_of_others(plan: Plan, site: SiteProgress) -> int:
     """Return the milliseconds that the devices with an answer have taken."""
-    if site.last_answer:
+    if not site.has_resumed:
         return site.last_answer - site.opened
-    # They all answered before a restart, and the journal has no times. So this is an upper bound.
-    return site.opened - plan.opened
+    # The journal has no times, so this is an upper bound.
+    return max(site.last_answer, site.opened) - plan.opened
 
 
 def _answer_time(plan: Plan) -> int:

@@ -28,6 +28,7 @@ from fleetfed.gateway.machine.round_state import (
 )
 from fleetfed.gateway.machine.state_machine import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON, GatewayMachine, GatewayState
 from fleetfed.gateway.members.roll_call import ROLL_CALL
+from fleetfed.gateway.round.closing import site_deadline
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.gateway.storage.journal import Journal, round_rows
 from fleetfed.shared.errors import RejectReason
@@ -526,10 +527,10 @@ def test_after_a_power_cut_the_round_waits_for_devices_that_start_more_slowly(tm
 
 
 def test_restored_round_outlasts_the_gateways_below_before_their_presence_arrives() -> None:
-    machine, event = gateway(), plan_event(1, tiers=2)
+    machine, event = gateway(), plan_event(1, tiers=3)
     record = SavedRound(plan=event.plan, hash=event.hash, gateways=frozenset({"below"}))
     machine.restore(record, FLEET.ring, event.plan.deadline)
-    assert "MakeProposal" not in kinds(machine.handle(TimerFired(), event.plan.deadline + 1))
+    assert "MakeProposal" not in kinds(machine.handle(TimerFired(), site_deadline(event.plan, 1) + 1))
 
 
 def test_restored_round_stops_waiting_for_a_device_that_was_revoked_meanwhile() -> None:
