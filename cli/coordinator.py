@@ -224,8 +224,10 @@ def status(config_path: Path, healthy: bool, as_json: bool) -> int:
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.shared.clock import unix_ms
     from fleetfed.shared.system import console, health
+    from fleetfed.shared.system.files import reject_root
 
     path = CoordinatorConfig.load(config_path).state / "status.json"
+    reject_root(path.parent, f"read the status in {path.parent}")
     if healthy:
         return health.report(lambda: health.read(path), now=unix_ms())
     table = health.read(path)

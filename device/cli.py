@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console, layout, memory
-from fleetfed.shared.system.files import DISK, other_owner
+from fleetfed.shared.system.files import DISK, reject_root
 from fleetfed.shared.system.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
 
@@ -285,9 +285,9 @@ def _run_several(options: argparse.Namespace) -> int:
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "error")
     # The settings can name code, and so can a module next to them.
-    _reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
+    reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
     config = _load_config(options.config, for_data=options.json or options.model is not None)
-    _reject_root(config.state, f"load the models in {config.state}")
+    reject_root(config.state, f"load the models in {config.state}")
     if options.json:
         return _print_trial(config, options.task)
     # Imported late, after the directory of the user's modules was added to the search path.
@@ -303,14 +303,6 @@ def _check(options: argparse.Namespace) -> int:
         for text in lines:
             console.print_lines(*text.split("\n"))
     return 0
-
-
-def _reject_root(directory: Path, action: str) -> None:
-    """Raise `ConfigError` if this process is root, and another account controls the directory."""
-    if owner := other_owner(directory):
-        raise ConfigError(
-            f"root must not {action}, which another account controls. Run this command with `sudo -u '#{owner.st_uid}'`"
-        )
 
 
 def _print_trial(config: DeviceConfig, only: str | None) -> int:
@@ -344,9 +336,9 @@ def _load_for_consent(path: Path) -> DeviceConfig:
     if path.absolute().is_relative_to(layout.CONFIG):
         # Relative paths start in the device's own directory. From here, a pause would have no effect.
         path = layout.DEVICE_SETTINGS
-    _reject_root(path.absolute().parent, f"use the settings in {path}")
+    reject_root(path.absolute().parent, f"use the settings in {path}")
     settings = config.load(path)
-    _reject_root(settings.consent_file.parent, f"write to {settings.consent_file.parent}")
+    reject_root(settings.consent_file.parent, f"write to {settings.consent_file.parent}")
     return settings
 
 
@@ -399,9 +391,9 @@ def _select_tasks(config: DeviceConfig, only: str | None) -> dict[str, tuple[str
 def _status(options: argparse.Namespace) -> int:
     from fleetfed.device import config
 
-    _reject_root(options.config.absolute().parent, f"use the settings in {options.config}")
+    reject_root(options.config.absolute().parent, f"use the settings in {options.config}")
     settings = config.load(options.config)
-    _reject_root(settings.state, f"read the status in {settings.state}")
+    reject_root(settings.state, f"read the status in {settings.state}")
     tasks = _each_task(settings, options, only_one=options.json)
     show = _healthy if options.healthy else partial(_show_status, paused=_why_paused(settings), as_json=options.json)
     return max(show(task.state / "status.json") for _, task in tasks)

@@ -13,6 +13,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError, UnreadableStateError
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import console, health
+from fleetfed.shared.system.files import reject_root
 from fleetfed.shared.system.logs import FORMATS, LEVELS, configure_logging
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
 from fleetfed.shared.trust.certificates import Role
@@ -100,6 +101,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def _status(path: Path, arguments: argparse.Namespace) -> int:
+    reject_root(path.parent, f"read the status in {path.parent}")
     if arguments.healthy:
         return health.report(lambda: health.read(path), now=unix_ms())
     status = health.read(path)

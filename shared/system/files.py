@@ -167,6 +167,14 @@ def lock_directory(directory: Path) -> Iterator[None]:
         yield
 
 
+def reject_root(directory: Path, action: str) -> None:
+    """Raise `ConfigError` if this process is root, and another account controls the directory."""
+    if owner := other_owner(directory):
+        raise ConfigError(
+            f"root must not {action}, which another account controls. Run this command with `sudo -u '#{owner.st_uid}'`"
+        )
+
+
 def other_owner(directory: Path) -> os.stat_result | None:
     """If this process is root, return the status of the directory or its parent, if another account owns that."""
     if os.geteuid():

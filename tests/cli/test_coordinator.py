@@ -81,3 +81,13 @@ def test_init_keeps_quotes_and_backslashes_in_a_path(tmp_path: Path) -> None:
 def test_init_with_an_invalid_setting_writes_no_file(tmp_path: Path) -> None:
     assert run(["coordinator", "init", "--config", str(tmp_path / "coordinator.toml"), "--model", ""]) == 2
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
+def test_root_reads_no_status_of_another_account(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config = tmp_path / "coordinator.toml"
+    call(capsys, "coordinator", "init", "--config", config)
+    (tmp_path / "state").mkdir()
+    os.chown(tmp_path / "state", 4242, 4242)
+    assert run(["coordinator", "status", "--config", str(config)]) == 2
+    assert "sudo -u '#4242'" in capsys.readouterr().err

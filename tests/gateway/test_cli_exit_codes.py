@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -73,3 +74,11 @@ def test_disk_full_error_in_exception_group_exits_with_storage_error(
     monkeypatch.setattr(Gateway, "run", full)
     assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == BAD_STORAGE
     assert f"{tmp_path / 'state'}: the disk is full" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
+def test_root_reads_no_status_of_another_account(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "state").mkdir()
+    os.chown(tmp_path / "state", 4242, 4242)
+    assert cli.main(["status", "--config", str(write(tmp_path, SHORT))]) == BAD_CONFIG
+    assert "sudo -u '#4242'" in capsys.readouterr().err
