@@ -109,9 +109,6 @@ class Bench:
         common: dict[str, Any] = {
             "validation": self._data.test,
             "holdout": 0,
-            # The papers that are reproduced have neither secure aggregation nor a policy.
-            "mode": "plain",
-            "policy": {"same_work": False, "largest_step": 0.0},
             "seed": self._seed,
             "device_labels": {device: {"class": name} for device, name in classes.items()},
             "pace": (lambda device, _: table.speeds[classes[device]]) if classes else None,

@@ -130,7 +130,8 @@ FLOX: Final = Paper(
             rows={
                 "4 epochs for all": {},
                 "1 to 10 epochs by class": {
-                    "training_for": [{"labels": {"class": name}, "epochs": count} for name, count in _EPOCHS.items()]
+                    "training_for": [{"labels": {"class": name}, "epochs": count} for name, count in _EPOCHS.items()],
+                    "policy": {"same_work": False},
                 },
                 "4 epochs, cut to 8 s": {"seconds": 8},
             },
@@ -147,10 +148,9 @@ WEARABLES: Final = Paper(
         "baselines": Table(
             title="14 activities from a wrist's accelerometer, one volunteer on each device",
             model="wrist",
-            # With Adam on the devices, the fleet ends six points below central training.
+            # With Adam on the devices, the fleet ends well below central training.
             settings={
                 "rounds": 80,
-                "mode": "secure",
                 "learning_rate": 0.02,
                 "server": {"name": "momentum", "beta1": 0.7},
             },

@@ -12,7 +12,7 @@ from fleetfed_testing.simulated_digits import X, Y
 from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples
 from fleetfed.sdk.simulation.papers.measure import Bench, Measured
-from fleetfed.sdk.simulation.papers.tables import Table
+from fleetfed.sdk.simulation.papers.tables import FLOX, Table
 from fleetfed.shared.errors import ConfigError
 
 DATA = FleetExamples(devices={"a": (X[:32], Y[:32]), "b": (X[32:48], Y[32:48])}, test=(X[48:80], Y[48:80]))
@@ -36,6 +36,19 @@ def test_the_baselines_train_on_as_many_examples_as_the_fleet(tmp_path: Path) ->
     }
     assert [len(row.accuracy) for row in rows.values()] == [2, 2, 1]
     assert rows["federated"].rounds_of == {"a": 2, "b": 2}
+
+
+def test_a_row_without_a_mode_uses_secure_aggregation(tmp_path: Path) -> None:
+    table = replace(TABLE, rows={"default": {}, "secure": {"mode": "secure"}, "plain": {"mode": "plain"}})
+    rows, _ = measure(tmp_path, table, rounds=1)
+    assert rows["default"].bytes_up == rows["secure"].bytes_up
+    assert rows["default"].bytes_up != rows["plain"].bytes_up
+
+
+def test_the_policy_allows_every_row_that_balances_the_work(tmp_path: Path) -> None:
+    table = replace(FLOX.tables["balancing"], model="digits")
+    rows, _ = measure(tmp_path, table, rounds=1, workers=1)
+    assert [row.examples for row in rows.values()] == [[4 * 48], [10 * 32 + 3 * 16], [4 * 48]]
 
 
 def test_a_row_is_reused_only_for_the_same_data_seed_and_settings(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.sdk.settings import rounds_table
 from fleetfed.sdk.simulation.papers.tables import PAPERS
 from fleetfed.shared import config
+from fleetfed.shared.trust.policy import Policy
 
 
 def test_the_settings_of_every_row_are_valid() -> None:
@@ -14,5 +15,6 @@ def test_the_settings_of_every_row_are_valid() -> None:
         for row in (*table.rows.values(), table.later or {}):
             settings = {**table.settings, **row}
             config.build(OptimizerConfig, settings.pop("server", {}), where=table.title)
+            config.build(Policy, settings.pop("policy", {}), where=table.title)
             config.build(ClipConfig, settings.pop("clips", {}), where=table.title)
             config.build(RoundConfig, rounds_table(settings.pop("rounds"), settings), where=table.title)
