@@ -551,7 +551,8 @@ def test_dp_round_outcomes_omit_data_dependent_decline_reasons(make: Make, reaso
 def test_restart_leaves_stragglers_their_time_if_the_plan_sets_none(make: Make) -> None:
     before = make(*"abc", plan=FLEET.plan(1, quorum=0.3)[0])
     before.handle(update("a"), T0 + 3_000)
-    after = RoundMachine(before.record, FLEET.ring, before.context, devices="abc", gateways=(), now=T0 + 4_000)
+    stored = replace(before.record, accepted=dict(before.record.accepted))
+    after = RoundMachine(stored, FLEET.ring, before.context, devices="abc", gateways=(), now=T0 + 4_000)
     assert after.next_deadline() == T0 + 12_000
     after.handle(update("b"), T0 + 4_050)
     assert after.next_deadline() == T0 + 12_100
