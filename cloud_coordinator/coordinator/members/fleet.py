@@ -20,6 +20,7 @@ from fleetfed.shared.wire.selection import is_selected, site_fraction
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _PROBLEMS: Final = 5
+_MAX_TIERS: Final = 8
 _PRESENT: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
 
 MAX_GATEWAYS: Final = 10_000
@@ -136,21 +137,31 @@ class KnownFleet:
 
     def summary(self) -> FleetChanged:
         """Return the gateways and the counts that the state machine uses."""
-        ready = frozenset(name for name in self.presences if self.state(name) is MemberState.READY)
-        present = frozenset(name for name in self.presences if self.state(name) in _PRESENT)
-        gone = frozenset(name for name in self.presences if self.state(name) is MemberState.DISCONNECTED)
+        gateways: defaultdict[MemberState, set[str]] = defaultdict(set)
+        for name in self.presences:
+            gateways[self.state(name)].add(name)
+        revoked = gateways[MemberState.DISCONNECTED] & self._expelled
+
+        devices = resting = lost = known = highest_level = 0
+        for name, count in self.device_counts.items():
+            known += count.devices
+            highest_level = max(highest_level, count.level)
+            if self.state(name) in _PRESENT:
+                devices += count.ready + count.sleeping
+                resting += count.resting
+                lost += count.lost
+
+        # Gateways can claim more than the fields on the wire hold.
         return FleetChanged(
-            gateways=ready,
-            sleeping=present - ready,
-            stopped=(gone & self._expelled).union(
-                name for name in self.presences if self.state(name) is MemberState.NOT_READY
-            ),
-            shut_down=gone - self._expelled,
-            devices=_total(c.ready + c.sleeping for name, c in self.device_counts.items() if name in present),
-            resting=_total(c.resting for name, c in self.device_counts.items() if name in present),
-            lost=_total(c.lost for name, c in self.device_counts.items() if name in present),
-            known=_total(device_count.devices for device_count in self.device_counts.values()),
-            tiers=min(1 + max((device_count.level for device_count in self.device_counts.values()), default=0), 8),
+            gateways=frozenset(gateways[MemberState.READY]),
+            sleeping=frozenset(gateways[MemberState.SLEEPING]),
+            stopped=frozenset(gateways[MemberState.NOT_READY] | revoked),
+            shut_down=frozenset(gateways[MemberState.DISCONNECTED] - revoked),
+            devices=min(devices, limits.MAX_TALLY),
+            resting=min(resting, limits.MAX_TALLY),
+            lost=min(lost, limits.MAX_TALLY),
+            known=min(known, limits.MAX_TALLY),
+            tiers=min(1 + highest_level, _MAX_TIERS),
         )
 
     def clock_doubt(self, now: int) -> str:
