@@ -33,6 +33,9 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 
 def _plain(value: Any) -> Any:
+    # Most values are plain already, and the checks below are slow.
+    if type(value) in (int, float, str, bool):
+        return value
     if dataclasses.is_dataclass(value):
         return to_table(value)
     if isinstance(value, tuple | list):

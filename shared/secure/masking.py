@@ -13,7 +13,6 @@ binding. So a box or a body that was moved to another header does not open.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -36,7 +35,9 @@ def body_size(n_words: int) -> int:
 
 def binding(fields: HeaderFields, fixed: bytes) -> Digest:
     """Return the binding of an update's keys and masks: its header without the body's hash, and its fixed extension."""
-    return digest(b"ff-binding" + replace(fields, body_hash=_NO_HASH).encode() + fixed)
+    # The body's hash is the last field. Copying the dataclass without it would take longer than the digest.
+    without_hash = fields.encode()[: -len(_NO_HASH)] + _NO_HASH
+    return digest(b"ff-binding" + without_hash + fixed)
 
 
 def binding_of(header: SignedHeader) -> Digest:

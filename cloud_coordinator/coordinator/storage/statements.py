@@ -1,4 +1,4 @@
-"""The SQL statements that every round runs. They are built once, because that takes longer than running them.
+"""The SQL statements of every round or status. They are built once, because that takes longer than running them.
 
 An ``UPDATE`` sets the columns that are named among its parameters.
 """
@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     documents,
     exchanges,
     published,
+    requests,
     reveals,
     rounds,
     seals,
@@ -32,6 +33,7 @@ UPDATE_DOCUMENT: Final = sa.update(documents).where(documents.c.name == _paramet
 
 ADD_VERSION: Final = sa.insert(versions)
 UPDATE_VERSION: Final = sa.update(versions).where(versions.c.version == _parameter())
+VERSION_WITH_FILE: Final = sa.select(versions.c.version).where(versions.c.sha256 == _parameter()).limit(1)
 ORIGIN: Final = (
     sa.select(versions.c.version, versions.c.source)
     .where(versions.c.origin != Origin.ROUND.value, versions.c.version <= _parameter())
@@ -72,6 +74,8 @@ DEVICES: Final = (
 )
 SOME_DEVICES: Final = DEVICES.where(devices.c.id.in_(_parameter("keys")))
 DROP_DEVICES: Final = sa.delete(devices).where(devices.c.id.in_(_parameter("keys")))
+
+RESPONSE: Final = sa.select(requests.c.response).where(requests.c.message_id == _parameter())
 
 ADD_COSTS: Final = sa.insert(costs)
 FORGET_COSTS: Final = sa.delete(costs).where(costs.c.round <= _parameter())

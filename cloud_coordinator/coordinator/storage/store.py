@@ -483,8 +483,7 @@ class CoordinatorStore:
 
     def has_file(self, sha256: bytes) -> bool:
         """Return whether any version ever had this file."""
-        t = tables.versions
-        return bool(self._read(sa.select(t.c.version).where(t.c.sha256 == sha256).limit(1)))
+        return bool(self._read(statements.VERSION_WITH_FILE, key=sha256))
 
     def set_metrics(self, version: int, metrics: dict[str, float]) -> None:
         """Replace the metrics of a version."""
@@ -736,8 +735,7 @@ class CoordinatorStore:
 
     def response(self, message_id: MessageId) -> bytes | None:
         """Return the stored response to a request; None if there is none."""
-        t = tables.requests
-        rows = self._read(sa.select(t.c.response).where(t.c.message_id == message_id))
+        rows = self._read(statements.RESPONSE, key=message_id)
         return bytes(rows[0]["response"]) if rows else None
 
     def answer(self, message_id: MessageId, *, operator: str, expires: int, response: bytes, now: int) -> None:
