@@ -64,8 +64,8 @@ _LOOK: Final = 30.0
 """Longest time in seconds between two checks of the machine's clock."""
 _SHUTDOWN: Final = 5.0
 """Seconds that a clean stop waits for the broker to confirm the last packets."""
-_JSON_PACE: Final = 5_000
-"""Most devices per second that the JSON status looks through. It is built at most once a second."""
+_JSON_PAUSE: Final = 1.0
+"""Seconds between two JSON statuses."""
 
 
 class PacketSender:
@@ -304,7 +304,7 @@ class Runtime(Service):
             await self._json_due.wait()
             self._json_due.clear()
             self._publish_json()
-            await asyncio.sleep(max(1, self.coordinator.machine.fleet.devices / _JSON_PACE))
+            await asyncio.sleep(_JSON_PAUSE)
 
     def _publish_json(self) -> None:
         # Otherwise `_send` would drop the packets.
@@ -342,7 +342,7 @@ class Runtime(Service):
                 self.update_status()
 
     async def _watch_clocks(self) -> None:
-        """Log if this machine's clock is wrong. The check is throttled, because it compares all devices' clocks."""
+        """Log if this machine's clock is wrong."""
         before = ""
         while True:
             problem = self._clock_problem()

@@ -116,12 +116,17 @@ class Attendance:
             absence.rest = 2 ** (absence.missed - 1) - 1
 
 
-def may_return(away: int, deadline: float) -> bool:
-    """Return whether a round counts on a device that has been away for so long; both are in milliseconds.
+def longest_absence(deadline: float) -> float:
+    """Return the absence from which a round no longer counts on a device; both are in milliseconds.
 
     Two deadlines let a device skip one round, and let a dead site delay only two.
     """
-    return away < 2 * deadline
+    return 2 * deadline
+
+
+def may_return(away: int, deadline: float) -> bool:
+    """Return whether a round counts on a device that has been away for so long; both are in milliseconds."""
+    return away < longest_absence(deadline)
 
 
 def missing_below(

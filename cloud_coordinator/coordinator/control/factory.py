@@ -80,7 +80,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),
             *(warning for each in coordinator.observers for warning in each.warnings()),
             machine.measurement_rejected,
-            *deadline_advice(fleet.reachable(), machine.run.config, failing=machine.failures > 0, now=clock()),
+            *deadline_advice(fleet.reachable_indexes(), machine.run.config, failing=machine.failures > 0, now=clock()),
             *releases.warnings(),
             coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),

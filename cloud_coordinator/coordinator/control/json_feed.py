@@ -58,7 +58,6 @@ class JsonFeed:
         return rows
 
     def _new_releases(self) -> list[ReleaseRow]:
-        # Listing the releases visits every device.
         if (log := self._releases.registry.releases) is self._release_log:
             return []
         rows, before = without_counts(self._releases.rows()).releases, self._release_states

@@ -10,9 +10,9 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.control.models import find_version, in_thread
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, overdue
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of
+from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of, verdict_of
 from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
@@ -112,7 +112,7 @@ class ReleaseCommands:
                 raise CommandError("no_version", "a canary release needs a version. Specify the version to release.")
             if (canary := self.registry.releases.last(ReleaseStage.CANARY)) is None:
                 raise CommandError("no_canary", "there is no canary release. Specify the version to release.")
-            if not Verdict.of(canary.release, self.fleet.lists.values()).devices:
+            if not verdict_of(canary, self.fleet.indexes.values()).devices:
                 raise CommandError(
                     "empty_canary",
                     "the canary release selects no connected device, so it is untested. To release it to all devices "
@@ -175,7 +175,7 @@ class ReleaseCommands:
 
     def _row(self, record: ReleaseRecord) -> ReleaseRow:
         release, in_use = record.release, record.stage in (ReleaseStage.CANARY, ReleaseStage.ACTIVE)
-        verdict = Verdict.of(release, self.fleet.lists.values()) if in_use else None
+        verdict = verdict_of(record, self.fleet.indexes.values()) if in_use else None
         return ReleaseRow(
             version=release.version,
             state=record.stage.value,
@@ -189,5 +189,5 @@ class ReleaseCommands:
             sites=release.sites,
             devices=None if verdict is None else verdict.devices,
             held_back=None if verdict is None else dict(verdict.held_back),
-            rollout=rollout_of(release, self.registry.releases.named, self.fleet.lists.values()) if in_use else None,
+            rollout=rollout_of(record, self.registry.releases.named, self.fleet.indexes.values()) if in_use else None,
         )

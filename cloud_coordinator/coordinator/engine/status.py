@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
-from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
+from fleetfed.cloud_coordinator.coordinator.modes.cohorts import find_short_sites
 from fleetfed.cloud_coordinator.coordinator.publishing.lag import Lag
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
@@ -52,7 +52,6 @@ class StatusPublisher:
     lag: Lag
     audit: AuditLog
     due: int | None = field(default=None, init=False)
-    _cohorts: ShortSiteFinder = field(default_factory=ShortSiteFinder, init=False)
 
     def publish_soon(self) -> None:
         """Schedule the next status, so that a burst of changes is published once."""
@@ -111,9 +110,7 @@ class StatusPublisher:
     def short_sites(self) -> tuple[ShortSite, ...]:
         """Return the sites with too few devices for a masked sum under the current settings."""
         quarantined = frozenset(self.quarantine.devices)
-        return self._cohorts.find(
-            self.fleet, self.machine.run.config, quarantined=quarantined, now=self.context.clock()
-        )
+        return find_short_sites(self.fleet, self.machine.run.config, quarantined=quarantined, now=self.context.clock())
 
 
 def published_row(record: RoundRecord) -> Table:

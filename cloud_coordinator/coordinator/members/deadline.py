@@ -5,52 +5,102 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
+from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import LONGEST, RoundConfig
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.wire.devices import DeviceOutcome, DeviceSummary
+from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, MemberState
 
 _NAMED: Final = 5
 
 
-def deadline_advice(devices: Iterable[DeviceSummary], config: RoundConfig, *, failing: bool, now: int) -> list[str]:
+@dataclass(slots=True)
+class _AnswerTimes:
+    """The milliseconds that each device of a site takes to answer a round that opens just as it leaves.
+
+    Attributes:
+        working: The number of devices that are ready, and were not late for their last round.
+        fixed: The sorted times of the devices that are ready, or have been away for less than their last absence.
+        growing: The sorted times of the overdue devices. They grow with the clock, so add the current time to each.
+    """
+
+    working: int = 0
+    fixed: list[int] = field(default_factory=list)
+    growing: list[int] = field(default_factory=list)
+
+
+def deadline_advice(indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: int) -> list[str]:
     """Return warnings that name a longer deadline, for sites that lack their cohort and for a fleet without versions.
 
     Args:
-        devices: The listed devices.
+        indexes: The indexes of the device lists.
         config: The configuration of the rounds.
         failing: Whether the last round made no version.
         now: The current time, in unix milliseconds.
     """
-    groups: defaultdict[tuple[str, int], list[DeviceSummary]] = defaultdict(list)
-    for each in devices:
-        if each.takes_part and config.selection.labels.items() <= each.labels.items():
-            groups[f"site {each.site}", config.aggregation.minimum_cohort].append(each)
-            if config.quorum_minimum > config.aggregation.minimum_cohort:
-                groups["the fleet", config.quorum_minimum].append(each)
+    cohort = config.aggregation.minimum_cohort
+    times_by_site = partial(_times_by_site, config=config, now=now)
+    groups: defaultdict[tuple[str, int], list[_AnswerTimes]] = defaultdict(list)
+    for index in indexes:
+        sites = index.cached("answer times", times_by_site, depends_on=(config, index.overdue(now)))
+        for site, times in sites.items():
+            groups[f"site {site}", cohort].append(times)
+            if config.quorum_minimum > cohort:
+                groups["the fleet", config.quorum_minimum].append(times)
     found = []
-    for (name, needed), own in sorted(groups.items()):
-        working = sum(each.state is MemberState.READY and not _is_late(each) for each in own)
-        if len(own) >= needed and (failing or working < needed):
-            seconds = sorted(_seconds_needed(each, config.deadline, now) for each in own)[needed - 1]
-            if config.deadline < seconds <= LONGEST / TRAINING_MARGIN:
-                enough = 60 * math.ceil(TRAINING_MARGIN * seconds / 60)
-                found.append(
-                    f"{name} needs about {enough} s to collect {needed} updates, but the deadline is "
-                    f"{config.deadline:g} s. Unless devices have failed, use `fleetfed round start --deadline {enough}`"
-                )
+    for (name, needed), group in sorted(groups.items()):
+        if not failing and sum(times.working for times in group) >= needed:
+            continue
+        seconds = _seconds_to_collect(needed, group, now)
+        if config.deadline < seconds <= LONGEST / TRAINING_MARGIN:
+            enough = 60 * math.ceil(TRAINING_MARGIN * seconds / 60)
+            found.append(
+                f"{name} needs about {enough} s to collect {needed} updates, but the deadline is "
+                f"{config.deadline:g} s. Unless devices have failed, use `fleetfed round start --deadline {enough}`"
+            )
     return found[:_NAMED]
+
+
+def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: int) -> float:
+    """Return how long these sites take to send so many updates; infinity if they have too few devices."""
+    milliseconds = SortedLists()
+    for times in group:
+        milliseconds.add(times.fixed)
+        milliseconds.add(times.growing, shift=now)
+    if len(milliseconds) < updates:
+        return math.inf
+    return milliseconds.at(updates - 1) / 1000
+
+
+def _times_by_site(listed: DeviceList, config: RoundConfig, now: int) -> dict[str, _AnswerTimes]:
+    """Return the answer times of the devices that rounds can invite. They hold until another device is overdue."""
+    deadline = round(1000 * config.deadline)
+    sites: defaultdict[str, _AnswerTimes] = defaultdict(_AnswerTimes)
+    for device in listed.devices:
+        if not device.takes_part or not config.selection.labels.items() <= device.labels.items():
+            continue
+        times = sites[device.site]
+        is_ready = device.state is MemberState.READY
+        if is_ready and not _is_late(device):
+            times.working += 1
+        usual = device.absence + device.work_time
+        if not is_ready and now - device.since >= device.absence:
+            times.growing.append(device.work_time - device.since)
+        elif is_ready and _is_late(device) and usual <= deadline:
+            # A device whose work is always canceled cannot measure it.
+            times.fixed.append(2 * deadline)
+        else:
+            times.fixed.append(usual)
+    for times in sites.values():
+        times.fixed.sort()
+        times.growing.sort()
+    return sites
 
 
 def _is_late(device: DeviceSummary) -> bool:
     return device.outcome is DeviceOutcome.SILENT or device.reason == RejectReason.LATE
-
-
-def _seconds_needed(device: DeviceSummary, deadline: float, now: int) -> float:
-    """Return how long a device takes to answer a round that opens just as it leaves."""
-    ready = device.state is MemberState.READY
-    seconds = (max(device.absence, 0 if ready else now - device.since) + device.work_time) / 1000
-    # A device whose work is always canceled cannot measure it.
-    return 2 * deadline if ready and _is_late(device) and seconds <= deadline else seconds

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.machine.events import FleetChanged
+from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
+from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.attendance import may_return, missing_below
@@ -47,6 +49,7 @@ class KnownFleet:
     """The last presence, device count and device list of each direct gateway.
 
     Attributes:
+        indexes: The index of each device list. A status must use these instead of `lists`.
         progress: The highest progress that gateways reported for the last round. They reset it when the round ends.
         owners: The owner of each device that has sent an update since the coordinator started, or empty unless rounds
             need several owners.
@@ -56,10 +59,9 @@ class KnownFleet:
         self.presences: dict[str, Presence] = {}
         self.device_counts: dict[str, DeviceCount] = {}
         self.lists: dict[str, DeviceList] = {}
+        self.indexes: dict[str, ListIndex] = {}
         self.progress = Progress()
         self.owners: dict[str, str] = {}
-        # Every status needs these counts, and must not cost a pass over all devices.
-        self._problems: dict[str, Counter[str]] = {}
         self._contests: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
@@ -104,7 +106,7 @@ class KnownFleet:
             detail = f"the fleet would exceed {MAX_DEVICES} devices ({others} are already listed)"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         self.lists[gateway] = devices
-        self._problems[gateway] = Counter(device.problem for device in devices.devices if device.problem)
+        self.indexes[gateway] = ListIndex(devices)
 
     def revoke(self, serials: Container[int]) -> bool:
         """Remove the gateways whose certificates are revoked; return whether anything changed."""
@@ -119,7 +121,7 @@ class KnownFleet:
         """
         self._serials.pop(gateway, None)
         self.lists.pop(gateway, None)
-        self._problems.pop(gateway, None)
+        self.indexes.pop(gateway, None)
         known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
         if gateway in self._expelled:
             return False
@@ -166,12 +168,16 @@ class KnownFleet:
 
     def clock_doubt(self, now: int) -> str:
         """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
-        offsets = [
-            presence.clock_offset for name, presence in self.presences.items() if self.state(name) is MemberState.READY
-        ]
-        offsets += [device.clock_offset for each in self.lists.values() for device in each.devices]
-        middle = sorted(offsets)[len(offsets) // 2] if len(offsets) >= _JURY else 0
-        agree = sum(abs(offset - middle) <= _DOUBT for offset in offsets)
+        offsets = SortedLists()
+        for name, presence in self.presences.items():
+            if self.state(name) is MemberState.READY:
+                offsets.add([presence.clock_offset])
+        for index in self.indexes.values():
+            offsets.add(index.clock_offsets)
+        if len(offsets) < _JURY:
+            return ""
+        middle = offsets.at(len(offsets) // 2)
+        agree = offsets.count_up_to(middle + _DOUBT) - offsets.count_up_to(middle - _DOUBT - 1)
         if abs(middle) <= _DOUBT or 2 * agree <= len(offsets):
             return ""
         return (
@@ -237,6 +243,10 @@ class KnownFleet:
         """Return the listed devices of the gateways that are ready or asleep."""
         return [device for name, each in self.lists.items() if self.state(name) in _PRESENT for device in each.devices]
 
+    def reachable_indexes(self) -> list[ListIndex]:
+        """Return the indexes of the gateways that are ready or asleep."""
+        return [index for name, index in self.indexes.items() if self.state(name) in _PRESENT]
+
     def available(self, deadline: float, now: int) -> tuple[list[DeviceSummary], int]:
         """Return the listed devices that can answer within ``deadline`` milliseconds, and the number of unlisted ones.
 
@@ -278,8 +288,8 @@ class KnownFleet:
     def problems(self) -> dict[str, int]:
         """Return the most frequent reasons why connected devices are not ready, with their counts."""
         found = Counter[str]()
-        for each in self._problems.values():
-            found.update(each)
+        for index in self.indexes.values():
+            found.update(index.problems)
         return dict(found.most_common(_PROBLEMS))
 
     def device(self, name: str) -> tuple[str, DeviceSummary] | None:

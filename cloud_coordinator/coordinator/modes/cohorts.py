@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.node.attendance import may_return
+from fleetfed.shared.node.attendance import longest_absence, may_return
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 
@@ -22,95 +23,83 @@ _QUARANTINED: Final = "quarantined"
 _NAMED: Final = 5
 """Most quarantined devices of a site that are named; the others are only counted."""
 _RECHECK: Final = 10_000
-"""Milliseconds for which a result is cached. Devices that stay away cease to be available."""
+"""Milliseconds between two checks for devices that have stayed away too long to be available."""
 
 
-class ShortSiteFinder:
-    """Finds sites that are too small, and caches the result for each gateway until its devices change.
+def find_short_sites(
+    fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str], now: int
+) -> tuple[ShortSite, ...]:
+    """Return the sites whose updates will probably not count. Those with quarantined devices come first.
 
-    Checking 50,000 devices takes a tenth of a second, and the status is published twice a second.
+    Sites of a gateway with more devices than it can list are not checked.
+
+    Args:
+        fleet: The known fleet, with the gateways' device lists.
+        config: The configuration of the rounds.
+        quarantined: Ids of the quarantined devices.
+        now: The current time, in unix milliseconds.
     """
-
-    def __init__(self) -> None:
-        self._known: dict[str, tuple[_Inputs, list[ShortSite]]] = {}
-
-    def find(
-        self, fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str], now: int
-    ) -> tuple[ShortSite, ...]:
-        """Return the sites whose updates will probably not count. Those with quarantined devices come first.
-
-        Sites of a gateway with more devices than it can list are not checked.
-
-        Args:
-            fleet: The known fleet, with the gateways' device lists.
-            config: The configuration of the rounds.
-            quarantined: Ids of the quarantined devices.
-            now: The current time, in unix milliseconds.
-        """
-        before, self._known = self._known, {}
-        if config.aggregation.mode is not Mode.SECURE:
-            return ()
-        for gateway, listed in fleet.lists.items():
-            inputs = _Inputs(
-                listed=listed,
-                is_away=fleet.state(gateway) is not MemberState.READY,
-                absent=fleet.absent(gateway),
-                quarantined=quarantined,
-                config=config,
-                owners=len(fleet.owners),
-                time=now - now % _RECHECK,
-            )
-            known = before.get(gateway)
-            self._known[gateway] = (
-                known if known and known[0] == inputs else (inputs, _find_short_sites(inputs, fleet.owners))
-            )
-        short = (site for _, found in self._known.values() for site in found)
-        return tuple(sorted(short, key=lambda each: (not each.quarantined, -each.devices, each.site)))
+    if config.aggregation.mode is not Mode.SECURE:
+        return ()
+    now -= now % _RECHECK
+    short: list[ShortSite] = []
+    for gateway, index in fleet.indexes.items():
+        inputs = _Inputs(
+            is_away=fleet.state(gateway) is not MemberState.READY,
+            absent=fleet.absent(gateway),
+            quarantined=quarantined,
+            config=config,
+            owners=len(fleet.owners),
+            gone=index.away_since(now - longest_absence(1000 * config.deadline)),
+        )
+        check = partial(_check_list, inputs=inputs, owner_of=fleet.owners, now=now)
+        short += index.cached("short sites", check, depends_on=inputs)
+    return tuple(sorted(short, key=lambda each: (not each.quarantined, -each.devices, each.site)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Inputs:
-    """All values that determine whether a gateway's sites have enough devices.
+    """All values except its device list that determine whether a gateway's sites have enough devices.
 
     Attributes:
-        listed: The gateway's devices.
         is_away: Whether the gateway is not connected.
         absent: Its devices that missed the last rounds.
         quarantined: Ids of the quarantined devices of the whole fleet.
         config: The configuration of the rounds.
         owners: Number of devices whose owner is known.
-        time: The current time, rounded down.
+        gone: Number of its devices that are not expected back. Time changes nothing else.
     """
 
-    listed: DeviceList
     is_away: bool
     absent: frozenset[str]
     quarantined: frozenset[str]
     config: RoundConfig
     owners: int
-    time: int
+    gone: int
 
 
-def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSite]:
+def _check_list(listed: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str], now: int) -> list[ShortSite]:
     """Return a gateway's sites that are too small; ``owner_of`` has the owner of each device, where it is known."""
+    if listed.truncated:
+        return []
     sites: defaultdict[str, defaultdict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for device in () if now.listed.truncated else now.listed.devices:
-        if device.id in now.quarantined:
+    for device in listed.devices:
+        if device.id in inputs.quarantined:
             state = _QUARANTINED
-        elif now.is_away:
+        elif inputs.is_away:
             state = MemberState.LOST.value
-        elif not is_available(device, 1000 * now.config.deadline, now.time):
+        elif not is_available(device, 1000 * inputs.config.deadline, now):
             state = device.state.value
-        elif device.id in now.absent and (
-            device.state is MemberState.READY or not may_return(now.time - device.since, 1000 * now.config.deadline)
+        elif device.id in inputs.absent and (
+            device.state is MemberState.READY or not may_return(now - device.since, 1000 * inputs.config.deadline)
         ):
             state = "absent"
-        elif not now.config.selection.labels.items() <= device.labels.items():
+        elif not inputs.config.selection.labels.items() <= device.labels.items():
             state = "labels"
         else:
             state = _HERE
         sites[device.site][state].append(device.id)
-    judged = (_check_site(site, devices, now.config, owner_of) for site, devices in sites.items())
+    judged = (_check_site(site, devices, inputs.config, owner_of) for site, devices in sites.items())
     return [site for site in judged if site is not None]
 
 

@@ -17,7 +17,6 @@ from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseRecord,
     ReleaseStage,
-    Verdict,
     as_canary,
     blocked,
     candidate,
@@ -27,6 +26,7 @@ from fleetfed.cloud_coordinator.coordinator.release.log import (
     sure_gain,
 )
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.release.rollout import verdict_of
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
@@ -178,7 +178,7 @@ class ReleaseObserver(Observer):
         )
 
     def _is_worse_on_devices(self, record: ReleaseRecord) -> bool:
-        if record.judged and Verdict.of(record.release, self.fleet.lists.values()).is_worse:
+        if record.judged and verdict_of(record, self.fleet.indexes.values()).is_worse:
             return True
         if record.comparison is None:
             return False

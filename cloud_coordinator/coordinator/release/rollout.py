@@ -1,11 +1,15 @@
-"""Count how far a release or a rollback has come, from the gateways' device lists. Pure."""
+"""Count how far a release or a rollback has come, and who holds it back, from the gateways' device lists. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import partial
 from heapq import nsmallest
 from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseRecord, Verdict
 from fleetfed.shared.control.replies import Rollout
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import Release
@@ -20,27 +24,55 @@ def is_behind(device: DeviceSummary, named: Sequence[Release]) -> bool:
     return release is not None and release.version != device.release
 
 
-def rollout_of(release: Release, named: Sequence[Release], lists: Collection[DeviceList]) -> Rollout:
+def verdict_of(record: ReleaseRecord, indexes: Iterable[ListIndex]) -> Verdict:
+    """Return the devices' reports on the canary release or the active one."""
+
+    def count(listed: DeviceList) -> Verdict:
+        return Verdict.of(record.release, [listed])
+
+    devices = 0
+    held_back = Counter[str]()
+    for index in indexes:
+        part = index.cached(f"{record.stage} verdict", count, depends_on=record.release)
+        devices += part.devices
+        held_back.update(part.held_back)
+    return Verdict(devices, held_back)
+
+
+def rollout_of(record: ReleaseRecord, named: Sequence[Release], indexes: Iterable[ListIndex]) -> Rollout:
     """Count the devices of a release, including those that are off.
 
     Args:
-        release: One of ``named``.
+        record: The record of one of ``named``.
         named: The releases in the manifest. A device of the canary release does not count for the active one.
-        lists: The device lists of the direct gateways.
+        indexes: The indexes of the direct gateways' device lists.
     """
+    count = partial(_rollout_in_list, record.release, named)
+    received = devices = 0
+    behind: list[str] = []
+    truncated = False
+    for index in indexes:
+        part = index.cached(f"{record.stage} rollout", count, depends_on=(record.release, named))
+        received += part.received
+        devices += part.devices
+        behind += part.behind
+        truncated |= part.truncated
+    return Rollout(received=received, devices=devices, behind=tuple(nsmallest(_LISTED, behind)), truncated=truncated)
+
+
+def _rollout_in_list(release: Release, named: Sequence[Release], listed: DeviceList) -> Rollout:
     received = 0
     behind = []
-    for listed in lists:
-        for device in listed.devices:
-            if release_for(named, device.id, site=device.site, labels=device.labels) is not release:
-                continue
-            if device.release == release.version:
-                received += 1
-            else:
-                behind.append(device.id)
+    for device in listed.devices:
+        if release_for(named, device.id, site=device.site, labels=device.labels) is not release:
+            continue
+        if device.release == release.version:
+            received += 1
+        else:
+            behind.append(device.id)
     return Rollout(
         received=received,
         devices=received + len(behind),
         behind=tuple(nsmallest(_LISTED, behind)),
-        truncated=any(each.truncated for each in lists),
+        truncated=listed.truncated,
     )

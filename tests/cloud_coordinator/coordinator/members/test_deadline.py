@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.members.deadline import deadline_advice
+from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.wire.devices import DeviceOutcome, DeviceSummary
+from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState
 
 HOUR = 3_600_000
@@ -32,7 +33,15 @@ def test_advice_covers_the_device_that_completes_the_cohort(
 ) -> None:
     changes: list[dict[str, Any]] = [{}, {}, {}, {}, fifth]
     devices = [DeviceSummary(id="d", site="north", **{"state": MemberState.READY, **each}) for each in changes]
-    advice = deadline_advice(devices, RoundConfig(), failing=failing, now=HOUR)
+    advice = deadline_advice([ListIndex(DeviceList(devices=tuple(devices)))], RoundConfig(), failing=failing, now=HOUR)
     assert [each.split("`")[1] for each in advice] == (
         [f"fleetfed round start --deadline {deadline}"] if deadline else []
     )
+
+
+def test_advice_follows_the_clock_once_devices_stay_away_longer_than_before() -> None:
+    device = DeviceSummary(id="d", site="north", state=MemberState.LOST, since=HOUR, absence=2 * HOUR)
+    index = ListIndex(DeviceList(devices=(device,) * 5))
+    for hour, deadline in ((2, 8_640), (3, 8_640), (4, 12_960), (5, 17_280), (2, 8_640)):
+        (advice,) = deadline_advice([index], RoundConfig(), failing=False, now=hour * HOUR)
+        assert advice.endswith(f"--deadline {deadline}`")

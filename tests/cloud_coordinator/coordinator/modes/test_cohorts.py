@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import round_config
 
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
+from fleetfed.cloud_coordinator.coordinator.modes.cohorts import find_short_sites
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Mode, Presence, ShortSite
 
@@ -31,7 +31,7 @@ def fleet_of(
 
 
 def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
-    return ShortSiteFinder().find(fleet, round_config(**settings), quarantined=frozenset(quarantined), now=DAY)
+    return find_short_sites(fleet, round_config(**settings), quarantined=frozenset(quarantined), now=DAY)
 
 
 def test_site_with_enough_devices_is_not_reported() -> None:
@@ -108,12 +108,19 @@ def test_sites_with_quarantined_devices_are_listed_first() -> None:
 
 
 def test_result_follows_quarantine_config_and_fleet_changes() -> None:
-    cohorts, fleet, nobody = ShortSiteFinder(), fleet_of(*NORTH), frozenset[str]()
-    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()
-    assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}), now=DAY)
-    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()
-    assert cohorts.find(fleet, round_config(minimum_cohort=6), quarantined=nobody, now=DAY)
+    fleet, nobody = fleet_of(*NORTH), frozenset[str]()
+    assert find_short_sites(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+    assert find_short_sites(fleet, SECURE, quarantined=frozenset({"d-1"}), now=DAY)
+    assert find_short_sites(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+    assert find_short_sites(fleet, round_config(minimum_cohort=6), quarantined=nobody, now=DAY)
     fleet.update_devices("g", DeviceList(devices=NORTH[1:]))
-    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY)
+    assert find_short_sites(fleet, SECURE, quarantined=nobody, now=DAY)
     fleet.expel("g")
-    assert cohorts.find(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+    assert find_short_sites(fleet, SECURE, quarantined=nobody, now=DAY) == ()
+
+
+def test_a_site_becomes_short_without_a_new_list_once_a_device_is_away_for_two_deadlines() -> None:
+    fleet = fleet_of(replace(NORTH[0], state=MemberState.LOST, since=DAY), *NORTH[1:])
+    gone = DAY + round(2000 * SECURE.deadline)
+    assert not find_short_sites(fleet, SECURE, quarantined=frozenset(), now=gone - 1)
+    assert find_short_sites(fleet, SECURE, quarantined=frozenset(), now=gone)

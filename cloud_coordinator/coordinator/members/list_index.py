@@ -1,0 +1,52 @@
+"""Keep what a status needs to know about a device list, so that no status visits the devices. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from fleetfed.shared.wire.devices import DeviceList
+from fleetfed.shared.wire.messages import MemberState
+
+T = TypeVar("T")
+
+
+class ListIndex:
+    """The facts about one gateway's device list. They are discarded with that list.
+
+    Attributes:
+        problems: The number of devices that are not ready, by reason.
+        clock_offsets: The devices' clock offsets in milliseconds, sorted.
+    """
+
+    def __init__(self, listed: DeviceList) -> None:
+        self._listed = listed
+        self._results: dict[str, tuple[object, Any]] = {}
+        self.problems = Counter(device.problem for device in listed.devices if device.problem)
+        self.clock_offsets = sorted(device.clock_offset for device in listed.devices)
+        away = [device for device in listed.devices if device.state is not MemberState.READY]
+        self._departures = sorted(device.since for device in away)
+        self._expected_returns = sorted(device.since + device.absence for device in away)
+
+    def away_since(self, time: float) -> int:
+        """Return how many devices have not been ready since ``time``, in unix milliseconds, or longer."""
+        return bisect_right(self._departures, time)
+
+    def overdue(self, now: int) -> int:
+        """Return how many devices have been away for at least as long as their last absence."""
+        return bisect_right(self._expected_returns, now)
+
+    def cached(self, name: str, compute: Callable[[DeviceList], T], *, depends_on: object) -> T:
+        """Return a result for the list, and compute it only if ``depends_on`` has changed.
+
+        Args:
+            name: The name under which the latest result is kept.
+            compute: A function that may visit every device.
+            depends_on: Everything except the list that can change the result.
+        """
+        if name not in self._results or self._results[name][0] != depends_on:
+            self._results[name] = (depends_on, compute(self._listed))
+        result: T = self._results[name][1]
+        return result
