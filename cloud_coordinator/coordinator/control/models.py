@@ -59,6 +59,7 @@ class ModelCommands:
 
     def __post_init__(self) -> None:
         self._configured_hash = b"" if self.config.model is None else _sha256(self.config.model.file)
+        self._file_was_used = False
         self._lost_names: dict[int, str] = {}
         if warning := self._unused_file():
             _log.warning("%s", warning)
@@ -186,7 +187,12 @@ class ModelCommands:
         return ""
 
     def _unused_file(self) -> str:
-        if self.config.model is None or not self._configured_hash or self.store.has_file(self._configured_hash):
+        if self.config.model is None or not self._configured_hash:
+            return ""
+        # Every status asks, and a file that was a version once needs no second query.
+        if not self._file_was_used:
+            self._file_was_used = self.store.has_file(self._configured_hash)
+        if self._file_was_used:
             return ""
         file = self.config.model.file
         return (
