@@ -2,7 +2,11 @@
 
 For each round it prints how many updates were accepted and counted, the bytes that a device sent and received, the
 processor time and memory of the coordinator with its workers, and how long an operator waited for `round.status`. The
-operator asks again 0.1 s after each answer, which is about all that its rate limit allows.
+operator asks again 0.1 s after each answer, which is about all that its rate limit allows. While devices send, it
+asks at most once per 40 updates. Otherwise a busy machine would stretch the round, and so add statuses to its cost.
+
+The baseline is the bare cryptography of a masked update, measured after each round: two signature checks, one sealed
+seed and one mask. Exit status 1: an accepted update was not counted, or one of the printed limits is exceeded.
 
 The model is FedKeeper's CNN. The devices are synthetic. Each has its own key, and masks and signs with the device's own
 functions. They share a few random deltas and one connection, so the broker's cost of sessions is not measured;
@@ -22,6 +26,7 @@ import argparse
 import asyncio
 import contextlib
 import copy
+import ctypes
 import dataclasses
 import itertools
 import math
@@ -40,6 +45,7 @@ from unittest import mock
 
 import numpy as np
 
+from bench.support import bare_cryptography
 from bench.support.load_client import Line
 from bench.support.process_usage import children, cpu_seconds, peak_megabytes
 from fleetfed.broker.mosquitto import find_mosquitto
@@ -80,10 +86,14 @@ SITE = 1000
 """Devices per site by default: the default cohort cap."""
 UNANSWERED = 40
 """Updates of one site without a receipt at a time."""
+UPDATES_PER_STATUS = 40
+"""About what the operator reaches on two idle cores, which handle 360 to 500 updates per second."""
 DELTAS = 32
 """Different deltas per round. Quantizing one for each device would take most of the benchmark's time."""
 LOWEST_PRIORITY = ("nice", "-n", "19")
-LIMITS = {"milliseconds": 1.0, "megabytes": 500.0, "wait": 0.2}
+MOST_RATIO = 4.0
+"""Limit of a round's processor time, as a multiple of its bare cryptography."""
+MOST_MEGABYTES = 500.0
 LARGE = 10_000
 """Participants from which the limit of processor time applies. Smaller rounds mostly pay for the model's step."""
 
@@ -97,6 +107,8 @@ class Cost:
         megabytes: the sum of the processes' peaks of resident memory.
         cores: the most processor seconds in one second.
         wait: the longest time that a command took, in seconds.
+        statuses: how often the operator asked.
+        bare: processor seconds of one participant's bare cryptography.
     """
 
     participants: int = 0
@@ -104,19 +116,34 @@ class Cost:
     megabytes: float = 0.0
     cores: float = 0.0
     wait: float = 0.0
+    statuses: int = 0
+    bare: float = 0.0
 
     @property
     def milliseconds(self) -> float:
         return 1000 * self.seconds / max(self.participants, 1)
 
     @property
+    def ratio(self) -> float:
+        return self.milliseconds / (1000 * self.bare)
+
+    @property
+    def most_wait(self) -> float:
+        """A command that takes longer than one site's cryptography may have waited behind a proposal."""
+        return SITE * self.bare
+
+    @property
     def within_limits(self) -> bool:
-        judged = LIMITS.keys() - ({"milliseconds"} if self.participants < LARGE else set())
-        return all(getattr(self, name) <= LIMITS[name] for name in judged)
+        if self.participants >= LARGE and self.ratio > MOST_RATIO:
+            return False
+        return self.megabytes <= MOST_MEGABYTES and self.wait <= self.most_wait
 
 
-def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
-    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`."""
+def observe(config: OperatorConfig, coordinator: int, pipe: Connection, allowed: ctypes.c_double) -> None:
+    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`.
+
+    ``allowed`` is the number of statuses that it may have asked for so far, in shared memory.
+    """
     used: dict[int, float] = {}
 
     def sample() -> tuple[float, float]:
@@ -133,9 +160,11 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
             samples = [(time.monotonic(), before)]
             pipe.send("measuring")
             while not pipe.poll():
-                began = time.monotonic()
-                await client.request(Command.ROUND_STATUS)
-                cost.wait = max(cost.wait, time.monotonic() - began)
+                if cost.statuses < allowed.value:
+                    began = time.monotonic()
+                    await client.request(Command.ROUND_STATUS)
+                    cost.wait = max(cost.wait, time.monotonic() - began)
+                    cost.statuses += 1
                 await asyncio.sleep(0.1)
                 (seconds, megabytes), now = sample(), time.monotonic()
                 then, earlier = next((each for each in reversed(samples) if each[0] <= now - 1), (now - 1, before))
@@ -305,9 +334,18 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
     updates, passed = Updates(zoo.load_card(MODEL)), True
     devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
     observer, theirs = spawn.Pipe()
-    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs
+    allowed = spawn.RawValue(ctypes.c_double, math.inf)
+    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs, allowed
     spawn.Process(target=observe, args=watched, daemon=True).start()
     theirs.close()
+
+    async def send_updates(number: int) -> None:
+        sending = asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
+        while not sending.done():
+            allowed.value = sum(site.counts["trained"] for site in sites) / UPDATES_PER_STATUS
+            await asyncio.wait([sending], timeout=0.1)
+        await sending
+        allowed.value = math.inf
 
     async def tell_observer() -> Any:
         observer.send(True)
@@ -324,7 +362,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
             await tell_observer()
             began = time.monotonic()
             await client.request(Command.ROUND_START)
-            await asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
+            await send_updates(number)
             async for status in client.watch():
                 if status.history and status.history[-1]["round"] == number:
                     break
@@ -334,17 +372,22 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
             await asyncio.sleep(2)
             cost = dataclasses.replace(await tell_observer(), participants=counted)
             counts = sum((site.counts for site in sites), Counter[str]())
+            update_bytes = counts["updates"] // counts["trained"]
+            cost.bare = await asyncio.to_thread(bare_cryptography.seconds_per_participant, update_bytes)
             passed &= counts["accepted"] == counted and cost.within_limits
             print(
                 f"  round {number}: {row['outcome']} in {seconds:.0f} s, {counts['trained']} trained, "
                 f"{counts['accepted']} accepted, {counts['accepted'] - counted} of them not counted (limit 0), "
                 f"{counts['cohort_full']} without room, {counts['late']} after the quorum\n"
-                f"    per device: an update of {counts['updates'] // counts['trained']} bytes, "
+                f"    per device: an update of {update_bytes} bytes, "
                 f"{max(site.counts['broadcasts'] for site in sites)} bytes of broadcasts\n"
                 f"    coordinator and workers: {cost.seconds:.1f} s of processor, {cost.milliseconds:.2f} ms per "
-                f"participant (limit {LIMITS['milliseconds']:g} from {LARGE}), {cost.megabytes:.0f} MB (limit "
-                f"{LIMITS['megabytes']:g}), up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
-                f"    longest command: {cost.wait:.3f} s (limit {LIMITS['wait']:g})",
+                f"participant, {cost.megabytes:.0f} MB (limit {MOST_MEGABYTES:g}), "
+                f"up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
+                f"    bare cryptography: {1000 * cost.bare:.3f} ms per participant; the round took {cost.ratio:.2f} "
+                f"times that (limit {MOST_RATIO:g} from {LARGE} participants)\n"
+                f"    longest of {cost.statuses} commands: {cost.wait:.3f} s "
+                f"(limit {cost.most_wait:.3f}, the bare cryptography of {SITE} participants)",
                 flush=True,
             )
     observer.send(False)
@@ -406,11 +449,12 @@ def plot(costs: dict[str, list[Cost]], path: Path) -> None:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(10, 3.2), layout="constrained")
-    most = max(cost.participants for each in costs.values() for cost in each)
+    largest = max(itertools.chain(*costs.values()), key=lambda cost: cost.participants)
+    most = largest.participants
     panels = (
-        ("seconds", "CPU time per round (s)", (0, most * LIMITS["milliseconds"] / 1000)),
-        ("megabytes", "Peak memory (MB)", (LIMITS["megabytes"],) * 2),
-        ("wait", "Longest command (s)", (LIMITS["wait"],) * 2),
+        ("seconds", "CPU time per round (s)", (0, most * MOST_RATIO * largest.bare)),
+        ("megabytes", "Peak memory (MB)", (MOST_MEGABYTES,) * 2),
+        ("wait", "Longest command (s)", (largest.most_wait,) * 2),
     )
     for axes, (name, title, limit) in zip(figure.subplots(1, 3), panels, strict=True):
         for mode, each in costs.items():
