@@ -189,7 +189,7 @@ class SimulatedDevice:
         plan = answered.plan
         scheme = derive_scheme(plan, self.sizes)
         ring, limit = scheme.ring, scheme.grid.limit
-        values = self._rng.integers(-limit, limit + 1, size=scheme.grid.dimension, dtype=np.int8)
+        values = self._rng.integers(-limit, limit + 1, size=scheme.grid.dimension, dtype=np.min_scalar_type(-limit))
         tensors = len(self.sizes)
         meta = ring.meta.encode(
             Contribution(
