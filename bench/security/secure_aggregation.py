@@ -5,6 +5,8 @@ neighbors. *Device* is everything after quantization: pack, mask, encrypt, seal,
 hash, decryption and addition. *Coordinator* is a round: open all seeds and take away all masks; the verification of the
 headers, which plain rounds pay too, is printed apart.
 
+Exit status 1: a role takes more than three times as long as its cryptography, or a device needs too much memory.
+
     python -m bench.security.secure_aggregation
     python -m bench.security.secure_aggregation --flower
 """
@@ -35,7 +37,9 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind, SignedHeader, digest
 from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
 
-TARGETS = {"coordinator_s": 1.0, "gateway_ms": 6.0, "device_ms": 12.0, "device_vectors": 4.0}
+MOST_RATIO = 3.0
+"""Limit of a role's time, as a multiple of the cryptography that it needs."""
+MOST_VECTORS = 4.0
 META = 9
 
 
@@ -202,12 +206,24 @@ def raw_chacha20(size: int, repeat: int) -> float:
     return best(lambda: encryptor.update_into(zeros, out), repeat=repeat, times=50) * size / piece
 
 
+def targets(found: dict[str, Any], devices: int) -> dict[str, float]:
+    """Return the limit of each figure that has one, from the times of the primitives in the same run."""
+    mask_ms, seal_ms = found["chacha20_ms"], found["seal_ms"]
+    body_ms = found["aead_ms"] + found["blake2b_ms"]
+    return {
+        "coordinator_s": MOST_RATIO * devices * (seal_ms + mask_ms) / 1e3,
+        "gateway_ms": MOST_RATIO * (seal_ms + body_ms),
+        "device_ms": MOST_RATIO * (2 * seal_ms + mask_ms + body_ms),
+        "device_vectors": MOST_VECTORS,
+    }
+
+
 def show(found: dict[str, Any], *, devices: int, dimension: int) -> None:
     print(f"{devices} devices, {dimension:,} coordinates, an update of {found['update_bytes']:,} bytes")
 
     def line(name: str, key: str, unit: str, scale: float = 1.0, note: str = "") -> None:
-        target = TARGETS.get(key)
-        verdict = "" if target is None else f"   (target {target:g}: {'met' if found[key] <= target else 'MISSED'})"
+        target = targets(found, devices).get(key)
+        verdict = "" if target is None else f"   (target {target:.3g}: {'met' if found[key] <= target else 'MISSED'})"
         print(f"  {name:<66}{scale * found[key]:8.3f} {unit}{verdict}{note}")
 
     line("coordinator: open all seeds, take away all masks", "coordinator_s", "s")
@@ -269,7 +285,7 @@ def main() -> int:
         flower(found, clients=10, devices=options.devices, dimension=options.dimension)
     if options.json:
         options.json.write_text(json.dumps(found, indent=2) + "\n")
-    return 0
+    return int(any(found[key] > target for key, target in targets(found, options.devices).items()))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
     python -m bench.traffic.link_bytes [options of `fleetfed demo`]
 
 The totals are the kernel's counts for device d-01, so they include MQTT and TLS, but not the TCP and IP headers. A
-round lasts from one plan to the next. Needs Linux.
+round lasts from one plan to the next. Needs Linux. Exit status 1: the limit is exceeded.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def total(sizes: Sizes, direction: str) -> int:
     return sum(count for (way, _), count in sizes.items() if way == direction)
 
 
-def main() -> None:
+def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         log, demo = Path(directory) / "link.jsonl", Path(directory) / "demo"
         environment = os.environ | {"PYTHONPATH": str(ROOT / "bench/support/link_recorder"), "LINK_LOG": str(log)}
@@ -108,8 +108,11 @@ def main() -> None:
             if key[0] == direction:
                 row(f"  {key[1]}", [each[key] for each in measured])
         row(direction, [total(each, direction) for each in measured])
-    row("down without the patch", [total(each, "down") - each["down", "patch"] for each in measured])
+    name = "down without the patch"
+    counts = [total(each, "down") - each["down", "patch"] for each in measured]
+    row(name, counts)
+    return int(sum(counts) / len(counts) > LIMITS[name])
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

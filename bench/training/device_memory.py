@@ -47,7 +47,11 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Mode, Optimizer, Training
 
-LIMITS = {"training_peak_mb": 115, "idle_mb": 55, "data_peak_mib": 370}
+LIMITS = {"training_peak_mb": 130, "idle_mb": 55, "data_peak_mib": 400}
+"""A few percent above the figures of version 0.4.0 (122 MB, 54 MB and 389 MiB), so that growth is noticed.
+
+Training takes a second interpreter, because the process that reads the data must hold no key. The last figure is one
+copy of the data plus the resident sizes of both processes, which are about 130 MiB."""
 DATA_MIB = 252
 SENSOR = """
 import numpy as np

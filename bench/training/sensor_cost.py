@@ -2,7 +2,7 @@
 
 Both get the same JSON messages with two channels through Mosquitto, as fast as it delivers them. The sensor process
 also scores one machine every second with the built-in detector. Writes are counted for a day of one reading a second,
-on a virtual clock.
+on a virtual clock. Exit status 1: the CPU time exceeds ten times the bare subscriber's, or the memory its limit.
 
     python -m bench.training.sensor_cost
 """
@@ -38,7 +38,8 @@ from fleetfed.shared.data.readings.store import ReadingStore
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.mqtt.message import Message
 
-MS_LIMIT: Final = 1.0
+MOST_TIME: Final = 10.0
+"""Limit of the CPU time per message, as a multiple of the bare subscriber's."""
 MB_LIMIT: Final = 65.0
 MODEL: Final = 'model = "detector"\nperiod = 1\nchannels.a.range = [0, 1]\nchannels.b.range = [0, 1]'
 BARE: Final = """
@@ -123,13 +124,15 @@ def main() -> int:
         client.publish("pump", "{}", qos=1)
         wait_for(lambda: latest["skipped"])
         print(f"{'':<16}{'ms per message':>16}{'peak RSS MB':>13}{'PSS MB':>8}")
+        ms = {}
         for name, pid in pids.items():
-            ms = 1000 * (cpu_seconds(pid) - before[name]) / count
+            ms[name] = 1000 * (cpu_seconds(pid) - before[name]) / count
             peak, share = from_proc(pid, "status", "VmHWM") / 976.6, from_proc(pid, "smaps_rollup", "Pss") / 976.6
-            print(f"{name:<16}{ms:16.2f}{peak:13.0f}{share:8.0f}")
-        print(f"{'limit':<16}{MS_LIMIT:16.2f}{MB_LIMIT:13.0f}")
+            print(f"{name:<16}{ms[name]:16.2f}{peak:13.0f}{share:8.0f}")
+        most_ms = MOST_TIME * ms["bare paho"]
+        print(f"{'limit':<16}{most_ms:16.2f}{MB_LIMIT:13.0f}")
         print(f"Written per day: {megabytes_per_day(sensors, state / 'day.db'):.1f} MB, for 2.1 MB of readings")
-    return int(ms > MS_LIMIT or peak > MB_LIMIT)
+    return int(ms["sensor process"] > most_ms or peak > MB_LIMIT)
 
 
 if __name__ == "__main__":
