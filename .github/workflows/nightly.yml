@@ -26,6 +26,18 @@ jobs:
           name: test-all
           path: runs/test-all*
 
+  bench:
+    name: Benchmark limits
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo .ci/packages
+      - run: make bench
+
   arm64:
     name: Native arm64
     runs-on: ubuntu-24.04-arm
