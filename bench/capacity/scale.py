@@ -2,8 +2,8 @@
 
 For each round it prints how many updates were accepted and counted, the bytes that a device sent and received, the
 processor time and memory of the coordinator with its workers, and how long an operator waited for `round.status`. The
-operator asks again 0.1 s after each answer, which is about all that its rate limit allows. While devices send, it
-asks at most once per 40 updates. Otherwise a busy machine would stretch the round, and so add statuses to its cost.
+operator asks again 0.1 s after each answer, which is about all that its rate limit allows. Use an idle machine: a busy
+one stretches the round, and so adds statuses to its cost.
 
 The baseline is the bare cryptography of a masked update, measured after each round: two signature checks, one sealed
 seed and one mask. Exit status 1: an accepted update was not counted, or one of the printed limits is exceeded.
@@ -26,7 +26,6 @@ import argparse
 import asyncio
 import contextlib
 import copy
-import ctypes
 import dataclasses
 import itertools
 import math
@@ -86,8 +85,6 @@ SITE = 1000
 """Devices per site by default: the default cohort cap."""
 UNANSWERED = 40
 """Updates of one site without a receipt at a time."""
-UPDATES_PER_STATUS = 40
-"""About what the operator reaches on two idle cores, which handle 360 to 500 updates per second."""
 DELTAS = 32
 """Different deltas per round. Quantizing one for each device would take most of the benchmark's time."""
 LOWEST_PRIORITY = ("nice", "-n", "19")
@@ -139,11 +136,8 @@ class Cost:
         return self.megabytes <= MOST_MEGABYTES and self.wait <= self.most_wait
 
 
-def observe(config: OperatorConfig, coordinator: int, pipe: Connection, allowed: ctypes.c_double) -> None:
-    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`.
-
-    ``allowed`` is the number of statuses that it may have asked for so far, in shared memory.
-    """
+def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
+    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`."""
     used: dict[int, float] = {}
 
     def sample() -> tuple[float, float]:
@@ -160,11 +154,10 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection, allowed:
             samples = [(time.monotonic(), before)]
             pipe.send("measuring")
             while not pipe.poll():
-                if cost.statuses < allowed.value:
-                    began = time.monotonic()
-                    await client.request(Command.ROUND_STATUS)
-                    cost.wait = max(cost.wait, time.monotonic() - began)
-                    cost.statuses += 1
+                began = time.monotonic()
+                await client.request(Command.ROUND_STATUS)
+                cost.wait = max(cost.wait, time.monotonic() - began)
+                cost.statuses += 1
                 await asyncio.sleep(0.1)
                 (seconds, megabytes), now = sample(), time.monotonic()
                 then, earlier = next((each for each in reversed(samples) if each[0] <= now - 1), (now - 1, before))
@@ -334,18 +327,9 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
     updates, passed = Updates(zoo.load_card(MODEL)), True
     devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
     observer, theirs = spawn.Pipe()
-    allowed = spawn.RawValue(ctypes.c_double, math.inf)
-    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs, allowed
+    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs
     spawn.Process(target=observe, args=watched, daemon=True).start()
     theirs.close()
-
-    async def send_updates(number: int) -> None:
-        sending = asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
-        while not sending.done():
-            allowed.value = sum(site.counts["trained"] for site in sites) / UPDATES_PER_STATUS
-            await asyncio.wait([sending], timeout=0.1)
-        await sending
-        allowed.value = math.inf
 
     async def tell_observer() -> Any:
         observer.send(True)
@@ -362,7 +346,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
             await tell_observer()
             began = time.monotonic()
             await client.request(Command.ROUND_START)
-            await send_updates(number)
+            await asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
             async for status in client.watch():
                 if status.history and status.history[-1]["round"] == number:
                     break
