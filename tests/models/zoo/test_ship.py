@@ -7,12 +7,20 @@ from pathlib import Path
 import pytest
 
 from fleetfed.models import zoo
+from fleetfed.models.builder.build import VERSION
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire import compression
 
-pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
+REMEDY = "run `.venv-tf/bin/python -m fleetfed.models.zoo.ship models/zoo`, and commit the result"
 
 
+def test_shipped_models_are_from_the_current_builder():
+    for name in zoo.NAMES:
+        assert zoo.load_card(name).builder.startswith(f"fleetfed {VERSION},"), f"{name} is stale: {REMEDY}"
+
+
+@pytest.mark.tensorflow
+@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", zoo.NAMES)
 def test_shipped_model_files_match_a_fresh_build(name):
     from fleetfed.models.zoo.ship import shipped_files
@@ -20,8 +28,7 @@ def test_shipped_model_files_match_a_fresh_build(name):
     directory = Path(zoo.__file__).parent
     files = shipped_files(name)
     ours, theirs = ModelCard.decode(files[f"{name}.card"]).builder, zoo.load_card(name).builder
-    if ours != theirs:
-        pytest.skip(f"the shipped files were built with {theirs}, and this is {ours}")
+    assert ours == theirs, f"{name} was built with {theirs}, and this is {ours}: {REMEDY}"
     for file_name, built in files.items():
         shipped = directory.joinpath(file_name).read_bytes()
         if file_name.endswith(".zst"):
@@ -31,4 +38,4 @@ def test_shipped_model_files_match_a_fresh_build(name):
             same = ModelCard.decode(built) == ModelCard.decode(shipped)
         else:
             same = built == shipped
-        assert same, f"{file_name} is stale: run python -m fleetfed.models.zoo.ship"
+        assert same, f"{file_name} is stale: {REMEDY}"
