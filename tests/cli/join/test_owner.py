@@ -36,6 +36,12 @@ def test_the_work_cannot_become_root_again(theirs: Path) -> None:
         as_owner(theirs, lambda: os.seteuid(0))
 
 
+def test_the_work_has_none_of_roots_groups(theirs: Path) -> None:
+    os.chown(theirs, NOBODY, 0)
+    assert as_owner(theirs, os.getgid) == NOBODY
+    assert as_owner(theirs, os.getgroups) == [NOBODY]
+
+
 def test_a_fifo_cannot_block_root(theirs: Path) -> None:
     os.mkfifo(theirs / "fifo", 0o644)
     with pytest.raises(StorageError, match="no result within"):

@@ -24,14 +24,19 @@ class Host:
     def __init__(self, old: list[Checks], new: list[Checks]) -> None:
         self._results = {"old": list(old), "new": list(new)}
         self.started: list[str] = []
+        self.waited_for_old: list[bool] = []
 
     def start(self, release: str) -> Outcomes:
         self.started.append(release)
         results = self._results[release]
         return {"device": Outcome(results.pop(0) if len(results) > 1 else results[0])}
 
+    def start_old(self, wait: bool) -> Outcomes:
+        self.waited_for_old.append(wait)
+        return self.start("old")
+
     def upgrade(self, trial: Checks | None = None) -> None:
-        upgrade(lambda: {"device": Outcome(trial or {})}, lambda: self.start("new"), lambda _: self.start("old"))
+        upgrade(lambda: {"device": Outcome(trial or {})}, lambda: self.start("new"), self.start_old)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +67,7 @@ def test_an_ordinary_upgrade_switches_once(checks: Checks) -> None:
     ("old", "new", "says"),
     [
         pytest.param([GOOD], [NO_TRAINING], "training: KeyError", id="cannot train"),
-        pytest.param([GOOD], [NO_DATA | {"data": ""}], "training: .* finds no model", id="cannot read the model"),
+        pytest.param([GOOD], [NO_DATA | {"data": ""}], "training: the data is usable", id="cannot read the model"),
         pytest.param([{}], [EXITS], "process", id="crashes, and the old release reports nothing"),
         pytest.param([GOOD], [NO_DATA], "data: no file", id="cannot read the data"),
         pytest.param([OFFLINE], [OFFLINE | {"training": "KeyError"}], "training", id="cannot train in an outage"),
@@ -70,6 +75,8 @@ def test_an_ordinary_upgrade_switches_once(checks: Checks) -> None:
         pytest.param([OFFLINE, GOOD], [OFFLINE], "connection", id="cannot connect after an outage"),
         pytest.param([GOOD, EXITS], [EXITS], "process", id="breaks the old release too"),
         pytest.param([{"b/training": ""}], [{"b/training": "KeyError"}], "b/training", id="one task cannot train"),
+        pytest.param([{"b/training": ""}], [{"b/data": ""}], "b/training", id="one task cannot read its model"),
+        pytest.param([GOOD], [EXITS, GOOD], "process", id="crashes only at its first start"),
     ],
 )
 def test_a_release_that_is_worse_is_rolled_back(old: list[Checks], new: list[Checks], says: str) -> None:
@@ -79,10 +86,13 @@ def test_a_release_that_is_worse_is_rolled_back(old: list[Checks], new: list[Che
     assert host.started[-1] == "old"
 
 
-@pytest.mark.parametrize("trial", [NO_TRAINING, EXITS, {"runtime": "GLIBC"}, {"trial": "killed"}])
+@pytest.mark.parametrize(
+    "trial", [NO_TRAINING, EXITS, {"runtime": "GLIBC"}, {"trial": "killed"}, {"b/runtime": "GLIBC"}]
+)
 def test_a_release_that_fails_its_trial_is_never_started(trial: Checks) -> None:
-    host = Host([GOOD], [GOOD])
-    with pytest.raises(CommandFailedError, match="not switched"):
+    host = Host([GOOD | {"b/runtime": ""}], [GOOD])
+    (problem,) = filter(None, trial.values())
+    with pytest.raises(CommandFailedError, match=f"not switched.*{problem}"):
         host.upgrade(trial)
     assert host.started == ["old"]
 
@@ -98,6 +108,20 @@ def test_a_release_whose_join_raises_is_rolled_back() -> None:
     with pytest.raises(IndexError):
         host.upgrade()
     assert host.started == ["old", "new", "old"]
+    assert host.waited_for_old == [False, False]
+
+
+def test_the_old_release_gets_the_full_wait_only_when_it_is_compared_with_a_failing_one() -> None:
+    host = Host([GOOD], [OFFLINE])
+    with pytest.raises(CommandFailedError, match="rolled back"):
+        host.upgrade()
+    assert host.waited_for_old == [False, True, False]
+
+
+def test_a_training_that_the_old_release_fails_need_not_be_tried_by_the_new_one() -> None:
+    host = Host([NO_TRAINING, GOOD], [{"data": "", "connection": "no route"}, {"data": ""}])
+    host.upgrade()
+    assert host.started[-1] == "new"
 
 
 def test_an_old_release_that_crashes_passes_no_check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

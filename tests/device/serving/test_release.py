@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -67,30 +68,34 @@ def trained() -> tuple[Any, Any, Any]:
 class ReleaseHarness:
     """A device's releases without the rest of the device."""
 
-    def __init__(self, directory: Path, *, trainer: Any = None, **settings: Any) -> None:
+    def __init__(self, directory: Path, *, trainer: Any = None, probes: Any = None, **settings: Any) -> None:
         self.directory = directory
         self.released = directory / "release"
-        self._said: queue.Queue[ReleaseState] = queue.Queue()
+        self.states: queue.Queue[ReleaseState] = queue.Queue()
         config = DeviceConfig(
             identity=directory,
             state=directory,
             broker=DeviceEndpoint(host="localhost"),
             data=DataConfig(path=directory / "data.npz"),
         )
-        self.worker = TrainingWorker(None, lambda _: None)  # type: ignore[arg-type]
         self.releases = Releases(
-            ReleaseConfig(**settings), self.released, trainer or TfliteTrainer(config), self._said.put
+            ReleaseConfig(**settings), self.released, trainer or TfliteTrainer(config), self.states.put, probes=probes
         )
 
-    def offer(self, version: int, data: bytes, card: ModelCard = CARD, **decided: Any) -> ReleaseState:
-        """Let the device install a version; returns what came of it."""
+    def install(self, version: int, data: bytes, card: ModelCard = CARD, **decided: Any) -> Callable[..., bool]:
+        """Store a version, and return the work that checks and releases it."""
         path = self.directory / f"{version}.tflite"
         path.write_bytes(data)
         model = HeldModel(version=version, sha256=hashlib.sha256(data).digest(), card=bytes(16))
         ref = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
         release = Release(version=version, sha256=model.sha256, card=ref, file=ref, decided=1, **decided)
-        self.worker.when_idle(partial(self.releases.release, model, card, path, decision=release))
-        return self._said.get(timeout=PATIENCE)
+        return partial(self.releases.release, model, card, path, decision=release)
+
+    def offer(self, version: int, data: bytes, card: ModelCard = CARD, **decided: Any) -> ReleaseState:
+        """Install a version, check it, and return the result."""
+        check = self.install(version, data, card, **decided)
+        assert check(lambda: False)
+        return self.states.get_nowait()
 
     @property
     def about(self) -> dict[str, Any]:
@@ -207,13 +212,15 @@ def test_release_check_interrupted_by_training_is_repeated_afterward(tmp_path: P
         def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Any:
             story.append("check")
             if len(story) == 1:
-                harness.worker.start(lambda *_: story.append("training"))
+                worker.start(lambda *_: story.append("training"))
             if interrupted():
                 raise InterruptedCheckError
             return np.ones(1)
 
     harness = ReleaseHarness(tmp_path, trainer=Slow())
-    assert harness.offer(1, DIGITS.data) == ReleaseState(1)
+    worker = TrainingWorker(None, lambda _: None)  # type: ignore[arg-type]
+    worker.when_idle(harness.install(1, DIGITS.data))
+    assert harness.states.get(timeout=PATIENCE) == ReleaseState(1)
     assert story == ["check", "training", "check"]
 
 
@@ -260,10 +267,47 @@ def test_accuracy_drop_holds_back_a_version_only_with_enough_examples(
     assert is_far_worse(old.astype(float), new.astype(float), Metric.ACCURACY, tolerance=0.05) is far
 
 
+@pytest.mark.parametrize(("examples", "far"), [(10, False), (11, True)])
+@pytest.mark.parametrize("error", [0.1, 50.0])
+def test_a_doubled_error_is_far_worse_from_eleven_examples_on(examples: int, far: bool, error: float) -> None:
+    before = np.full(examples, error)
+    assert is_far_worse(before, 2 * before, Metric.ERROR, tolerance=0.05) is far
+    assert not is_far_worse(2 * before, before, Metric.ERROR, tolerance=0.05)
+
+
+def test_an_error_that_rises_on_only_one_example_is_not_far_worse() -> None:
+    assert not is_far_worse(np.ones(100), np.r_[np.ones(99), 11.0], Metric.ERROR, tolerance=0.05)
+
+
+def test_a_certain_fall_by_exactly_the_tolerance_is_not_far_worse() -> None:
+    assert not is_far_worse(np.ones(100), np.full(100, 0.75), Metric.ACCURACY, tolerance=0.25)
+
+
+@pytest.mark.parametrize("scores", [[], [0.75] * 50], ids=["no examples", "within the tolerance"])
+def test_the_version_in_use_is_not_measured_again_unless_the_new_one_looks_worse(
+    tmp_path: Path, scores: list[float]
+) -> None:
+    trainer = mock.Mock(spec=["measure"], measure=mock.Mock(side_effect=[np.ones(50), np.array(scores)]))
+    harness = ReleaseHarness(tmp_path, trainer=trainer, tolerance=0.25)
+    harness.offer(1, DIGITS.data)
+    assert harness.offer(2, DIGITS.data) == ReleaseState(2)
+    assert trainer.measure.call_count == 2
+
+
+def test_a_graph_that_crashes_the_runtime_is_held_back_and_a_released_graph_is_not_probed(tmp_path: Path) -> None:
+    probes = mock.Mock()
+    probes.find_crash.side_effect = ["it crashes", ""]
+    harness = ReleaseHarness(tmp_path, probes=probes)
+    assert harness.offer(1, DIGITS.data).held_back == HeldBack.CRASHES
+    assert harness.offer(2, DIGITS.data) == ReleaseState(2)
+    assert harness.offer(3, DIGITS.data) == ReleaseState(3)
+    probes.find_crash.assert_called_with(CARD, tmp_path / "2.tflite")
+
+
 def test_equal_versions_are_rarely_held_back_by_chance() -> None:
     rng = np.random.default_rng(1)
     for examples in (5, 10, 20, 50, 100):
-        for metric in Metric:
+        for metric in (Metric.ACCURACY, Metric.F1, Metric.ERROR):
             held = 0
             for _ in range(2000):
                 old, new = rng.random((2, examples))
@@ -340,5 +384,4 @@ def test_release_is_settled_only_if_it_was_not_held_back(tmp_path: Path, trained
     harness = ReleaseHarness(tmp_path)
     for version, values, settled in ((1, weights, True), (2, np.full_like(weights, np.nan), False)):
         harness.offer(version, with_weights(values))
-        harness.worker.join(PATIENCE)
         assert harness.releases.is_settled is settled

@@ -9,9 +9,9 @@ from fleetfed_testing.small_graphs import Writer, numbers
 import fleetfed
 from fleetfed.models import zoo
 from fleetfed.models.export.graph import encode, parse
-from fleetfed.models.importer.layers import find_layers, gain_of
-from fleetfed.models.importer.network import read_network
-from fleetfed.models.importer.write_back import write_back
+from fleetfed.models.importer.layers import Layer, find_layers, gain_of
+from fleetfed.models.importer.network import ABSENT, Grid, Network, Node, Stored, read_network
+from fleetfed.models.importer.write_back import _store_layer, write_back
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
@@ -154,3 +154,63 @@ def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsy
     trained = run.save(tmp_path / "trained.tflite")
     _, said = call(capsys, "model", "export", trained, "--into", original, "--out", tmp_path / "new.tflite")
     assert "2 of 6 in batch_matmul_0/right" in said["warning"]
+
+
+def constant(dtype, *shape, scales=1, zero=0):
+    """Return a tensor of zeros. One of integers has so many scales of 1 along its first axis."""
+    grid = None
+    if np.dtype(dtype).kind != "f":
+        scale = np.ones((scales, *[1] * (len(shape) - 1)), np.float32)
+        grid = Grid(scale, np.full(scale.shape, zero))
+    return Stored(name="", shape=shape, dtype=np.dtype(dtype), raw=np.zeros(shape, dtype), grid=grid)
+
+
+def store(tensors, *, kind="FULLY_CONNECTED", uses=1, **values):
+    """Store values by role in one layer with these tensors, and return what was clipped."""
+    node = Node(number=0, kind=kind, inputs=(ABSENT, *range(len(tensors))), outputs=())
+    layer = Layer(nodes=[node] * uses, weights={role: number for number, role in enumerate(values)})
+    network = Network(tensors=tensors, nodes=layer.nodes, inputs={}, outputs={})
+    return _store_layer(network, layer, {role: np.array(each, np.float32) for role, each in values.items()})
+
+
+@pytest.mark.parametrize("scales", [[2, 1, 4], [4]], ids=["per filter", "per tensor"])
+def test_kernel_and_integer_bias_grow_their_scales_together(scales) -> None:
+    kernel, bias = constant("int8", 3, 1, scales=len(scales)), constant("int32", 3, scales=3)
+    assert not store([kernel, bias], kernel=[[255], [8], [8]], bias=[8, 8, 2**32])
+    assert kernel.grid.scale.ravel().tolist() == scales
+    assert (bias.grid.scale == scales).all()
+    assert (bias.raw * bias.grid.scale).tolist() == [8, 8, 2**32]
+
+
+@pytest.mark.parametrize("sharing", [{}, {"bias": [0], "uses": 2}], ids=["frozen bias", "tied weights"])
+def test_kernel_is_clipped_if_its_integer_bias_must_keep_its_scale(sharing) -> None:
+    kernel = constant("int8", 1, 2)
+    clipped = store([kernel, constant("int32", 1)], kernel=[[-255, 8]], **sharing)
+    assert clipped == ["1 of 2 in fully_connected_0/kernel"]
+    assert kernel.raw.tolist() == [[-127, 8]]
+
+
+@pytest.mark.parametrize("extreme", [2 * 155.5, -2 * 100.5])
+def test_uint8_kernel_without_a_bias_grows_around_its_zero_point(extreme) -> None:
+    kernel = constant("uint8", 2, 1, zero=100)
+    assert not store([kernel], kernel=[[extreme], [8]])
+    assert (kernel.grid.scale.item(), kernel.raw[1, 0]) == (2, 104)
+
+
+def test_integers_are_reported_as_clipped_only_beyond_one_step() -> None:
+    slope = constant("uint8", 4, zero=100)
+    assert store([slope], kind="PRELU", slope=[-102, -101, 156, 157]) == ["2 of 4 in prelu_0/slope"]
+    assert slope.raw.tolist() == [0, 0, 255, 255]
+    assert not store([slope], kind="PRELU", slope=[0, 0, 0, 0])
+
+
+def test_float16_weights_are_clipped_instead_of_becoming_infinite() -> None:
+    kernel = constant("float16", 1, 3)
+    assert store([kernel], kernel=[[-1e5, 65504, 1e5]]) == ["2 of 3 in fully_connected_0/kernel"]
+    assert kernel.raw.tolist() == [[-65504, 65504, 65504]]
+
+
+def test_convolution_keeps_the_sum_of_each_input_channel_by_rounding_its_closest_call_up() -> None:
+    kernel = constant("int8", 1, 1, 3, 2)
+    store([kernel], kind="CONV_2D", kernel=[[[[0.45, 0.2], [0.4, 0.25], [0.35, 0.3]]]])
+    assert kernel.raw.tolist() == [[[[1, 0], [0, 0], [0, 1]]]]

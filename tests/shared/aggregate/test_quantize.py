@@ -3,6 +3,7 @@ from __future__ import annotations
 import math
 import tracemalloc
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -167,3 +168,35 @@ def test_wrong_shapes_are_rejected() -> None:
         quantize(np.zeros(3, dtype=np.int64), grid, weight=1, rng=rng())
     with pytest.raises(ValueError, match="averaging"):
         mean_delta(np.zeros(3, dtype=np.int64), grid, weight=0)
+
+
+@pytest.mark.parametrize("bits", [4, 8, 16])
+def test_a_value_at_the_clip_stays_within_the_limit_with_the_largest_random_number(bits: int) -> None:
+    def largest_below_one(out: NDArray[Any], dtype: Any) -> None:
+        out.fill(np.nextafter(dtype(1), dtype(0)))
+
+    grid = Grid((1,), (1.0,), bits)
+    found = quantize(np.ones(1), grid, weight=1, rng=mock.Mock(random=largest_below_one))
+    assert found.values.tolist() == [grid.limit]
+
+
+@pytest.mark.parametrize(("bits", "expected"), [(8, 127), (9, 254)])
+def test_quantize_computes_in_float64_from_nine_bits_on(bits: int, expected: int) -> None:
+    rounds_down = mock.Mock(random=lambda out, dtype: out.fill(0))
+    found = quantize(np.array([1 - 1e-12]), Grid((1,), (1.0,), bits), weight=1, rng=rounds_down)
+    assert found.values.tolist() == [expected]
+
+
+def test_clip_count_and_rms_cover_every_chunk_of_a_large_tensor() -> None:
+    found = quantize(np.full(70_000, 2.0), Grid((70_000,), (1.0,), bits=4), weight=1, rng=rng())
+    assert found.clipped == (70_000,)
+    assert found.log2_rms == pytest.approx((1.0,))
+
+
+def test_grid_rounds_its_clips_to_float32_as_a_plan_does() -> None:
+    clips = (1e-30, 0.1, 1e30)
+    assert list(Grid((1, 1, 1), clips, bits=4).clips) == np.array(clips, np.float32).tolist()
+
+
+def test_the_mean_of_one_device_is_its_delta() -> None:
+    assert mean_delta(np.array([7, -1]), Grid((2,), (3.5,), bits=4), weight=1).tolist() == [3.5, -0.5]

@@ -39,6 +39,16 @@ async def test_each_seed_is_opened_once(worlds: Any, monkeypatch: pytest.MonkeyP
     assert world.store.latest_version().contributors == counted.call_count == len(DEVICES)
 
 
+async def test_a_sum_is_unmasked_without_the_masks_of_valid_updates_that_the_commit_excludes(worlds: Any) -> None:
+    world = worlds(rounds=secure_settings(rounds=1, cohort_cap=len(DEVICES) - 1))
+    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
+    await world.join(gateway)
+    await world.run_round(gateway)
+    commit, _, _ = world.commits("g")[-1]
+    assert list(commit.excluded.values()) == [RejectReason.COHORT_FULL]
+    assert world.store.latest_version().contributors == len(DEVICES) - 1
+
+
 async def proposed(world: World, gateway: ScriptedGateway) -> Any:
     """The reveal that the gateway owes."""
     plan, plan_hash, ring = world.plan()

@@ -15,7 +15,7 @@ from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import NOISE, Metric
+from fleetfed.shared.wire.metric import MONITOR, NOISE, Metric
 from tests.cloud_coordinator.coordinator.release.test_log import devices
 from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
@@ -206,7 +206,7 @@ def test_an_error_has_collapsed_if_it_is_half_above_the_second_lowest(error: flo
     assert collapse({"holdout_error": error}, earlier, chance=0.0, monitor=None).endswith("down from 2") == collapsed
 
 
-@pytest.mark.parametrize(("noise", "counts"), [(0.03, True), (0.1, False)])
+@pytest.mark.parametrize(("noise", "counts"), [(0.05, True), (0.051, False)])
 def test_a_score_counts_only_if_dp_noise_cannot_explain_a_large_fall(noise: float, counts: bool) -> None:
     assert (held_out_score({"holdout_recall": 0.5, NOISE: noise}, Metric.RECALL) is not None) == counts
 
@@ -220,3 +220,19 @@ def test_a_low_accuracy_has_collapsed_only_if_it_is_that_of_guessing(
 ) -> None:
     earlier = [{"holdout_accuracy": each} for each in others]
     assert bool(collapse({"holdout_accuracy": accuracy}, earlier, chance=chance, monitor=None)) == collapsed
+
+
+@pytest.mark.parametrize(("recall", "collapsed"), [(0.7, False), (0.6996, False), (0.699, True)])
+def test_the_monitored_score_has_collapsed_if_it_falls_by_more_than_20_points(recall: float, collapsed: bool) -> None:
+    good = {"holdout_accuracy": 0.8, "holdout_recall": 0.9}
+    found = collapse(good | {"holdout_recall": recall}, [good, good], chance=0.1, monitor=Metric.RECALL)
+    assert bool(found) == collapsed
+
+
+def test_guessing_is_judged_by_the_accuracy_whatever_is_monitored() -> None:
+    metrics: dict[str, Any] = {"accuracy": 0.1, "recall": 0.9, MONITOR: "recall"}
+    assert "guessing" in collapse(metrics, [], chance=0.1, monitor=Metric.RECALL)
+
+
+def test_a_version_without_scores_has_not_collapsed() -> None:
+    assert collapse({}, [{"holdout_accuracy": 0.9}] * 2, chance=0.1, monitor=None) == ""

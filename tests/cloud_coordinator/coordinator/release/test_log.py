@@ -12,15 +12,26 @@ from fleetfed_testing.small_models import write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.release.log import (
+    ReleaseLog,
+    ReleaseStage,
+    Verdict,
+    candidate,
+    due,
+    judge,
+    judge_scores,
+    sure_gain,
+)
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.storage.records import VERSION
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
@@ -134,7 +145,135 @@ def test_active_release_is_retained_after_many_canaries() -> None:
 @pytest.mark.parametrize("selection", [{"sites": ("mars",)}, {"labels": {"a": "b"}}, {"fraction": 0.0001}])
 def test_a_canary_that_selects_no_device_is_not_promoted(selection: dict[str, Any]) -> None:
     log = ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
-    assert [each.version for each in judge(log, devices(20, held_back=0), 100).named] == [1]
+    judged = judge(log, devices(20, held_back=0), 100)
+    assert [each.version for each in judged.named] == [1]
+    assert (judged.records[1].stage, judged.records[1].reason) == (
+        ReleaseStage.SKIPPED,
+        "it selects no connected device",
+    )
+
+
+def two_releases(**selection: Any) -> ReleaseLog:
+    return ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
+
+
+def test_a_promoted_canary_is_a_new_decision_for_all_devices() -> None:
+    log = two_releases(fraction=0.5, sites=("north",), labels={"a": "b"}).promote(100)
+    assert log.named == (replace(release(2), decided=100),)
+    assert [each.stage for each in log.records] == [ReleaseStage.REPLACED, ReleaseStage.ACTIVE]
+    assert log.decided == 100
+    assert due(log, ReleaseConfig()) is None
+
+
+@pytest.mark.parametrize(("count", "held_back", "used"), [(5, 2, 2), (5, 3, 1), (2, 2, 1)])
+def test_a_rollback_takes_three_devices_or_else_all(count: int, held_back: int, used: int) -> None:
+    log = judge(two_releases(sites=("north",)), devices(count, held_back), 100)
+    assert [each.version for each in log.named] == [used]
+
+
+def test_a_release_that_cannot_be_rolled_back_stays_and_is_judged_once() -> None:
+    log, config = two_releases(), ReleaseConfig(seconds=60)
+    assert due(log, config) == 60_002
+    judged = judge(log, devices(5, held_back=5), 100, obstacle="version 1 is untrained")
+    assert judged.needed == log.needed
+    assert due(judged, config) is None
+
+
+def test_a_canary_that_was_judged_during_a_hold_is_due_again_afterward() -> None:
+    held, config = replace(two_releases(sites=("north",)), held=True), ReleaseConfig(seconds=60)
+    judged = judge(held, devices(5, held_back=0), 100)
+    assert due(judged, config) is None
+    assert due(replace(judged, held=False), config) == 60_002
+
+
+@pytest.mark.parametrize("fraction", [0.5, 1.0])
+def test_a_release_that_scores_beyond_the_tolerance_is_rolled_back_with_its_comparison(fraction: float) -> None:
+    log = two_releases(fraction=fraction)
+    scores = Comparison(devices=9, examples=90, newer=0.5, older=0.75, better=0, worse=8)
+    assert judge_scores(log, scores, Metric.ACCURACY, tolerance=0.25, now=100).named == log.named
+    back = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.24, now=100)
+    assert back.named == (replace(release(1), decided=100),)
+    assert back.records[1].comparison == scores
+    assert back.records[1].reason == "worse on 8 of 9 devices: accuracy 0.5, previously 0.75"
+
+
+@pytest.mark.parametrize(("better", "worse", "gain"), [(8, 0, 0.25), (4, 4, 0.0), (0, 8, 0.0)])
+def test_a_gain_is_sure_only_if_most_devices_agree(better: int, worse: int, gain: float) -> None:
+    scores = Comparison(devices=9, examples=90, newer=0.75, older=0.5, better=better, worse=worse)
+    assert sure_gain(scores, Metric.ACCURACY) == gain
+
+
+@pytest.mark.parametrize(("reason", "is_worse"), [("", True), ("an operator chose it", False)])
+def test_the_lowest_error_is_the_baseline_until_a_release_is_chosen(reason: str, is_worse: bool) -> None:
+    low, high = Score(Metric.ERROR, 1.0), Score(Metric.ERROR, 2.0)
+    log = ReleaseLog().add(release(1), low, now=1).add(release(2), high, now=2, reason=reason)
+    assert log.is_worse(high, 0.1) == is_worse
+
+
+VALIDATED = ReleaseLog().add(release(10), score(0.75), now=1)
+HELD_OUT = ReleaseLog().add(release(10), Score(Metric.ACCURACY, 0.75, held_out=True), now=1)
+WITH_CANARY = VALIDATED.add(release(11, fraction=0.5), None, now=2)
+GOOD, BAD = {"accuracy": 0.5}, {"accuracy": 0.49}
+
+
+def chosen(
+    log: ReleaseLog, number: int, metrics: dict[str, float], *, last: bool = False, **options: Any
+) -> int | None:
+    """Return the version to release after the round that made this one. It and its base have the same metrics."""
+    made = replace(VERSION, version=number, metrics=metrics, card_ref=REF)
+    config = ReleaseConfig(every=5, tolerance=0.25)
+    found = candidate(log, config, base=replace(made, version=number - 1), made=made, last=last, **options)
+    return None if found is None else found.version
+
+
+@pytest.mark.parametrize(
+    ("log", "number", "metrics", "expected"),
+    [
+        pytest.param(ReleaseLog(), 5, BAD, None, id="too soon after the first model"),
+        pytest.param(ReleaseLog(), 6, BAD, 6, id="first release"),
+        pytest.param(VALIDATED, 14, GOOD, None, id="too soon"),
+        pytest.param(VALIDATED, 15, GOOD, 15, id="at the tolerance"),
+        pytest.param(VALIDATED, 99, BAD, None, id="a validation score never expires"),
+        pytest.param(VALIDATED, 16, {}, 15, id="no score"),
+        pytest.param(replace(VALIDATED, held=True), 15, GOOD, None, id="held"),
+        pytest.param(replace(VALIDATED, restarted=10), 16, {}, 15, id="continues a published release"),
+        pytest.param(WITH_CANARY, 20, GOOD, None, id="a canary is out"),
+        pytest.param(HELD_OUT, 41, {"holdout_accuracy": 0.1}, None, id="worse on held-out examples"),
+        pytest.param(HELD_OUT, 42, {"holdout_accuracy": 0.1}, 41, id="a held-out score expires"),
+        pytest.param(HELD_OUT, 16, {"holdout_accuracy": 0.1, UNCONFIRMED: 1}, 15, id="unconfirmed"),
+    ],
+)
+def test_a_version_is_chosen_if_it_is_due_and_not_known_to_be_worse(
+    log: ReleaseLog, number: int, metrics: dict[str, float], expected: int | None
+) -> None:
+    assert chosen(log, number, metrics) == expected
+
+
+def test_the_last_version_of_a_run_waits_for_neither_the_interval_nor_a_canary() -> None:
+    assert chosen(WITH_CANARY, 12, GOOD, last=True) == 12
+
+
+def test_the_monitor_decides_which_version_is_chosen() -> None:
+    assert chosen(VALIDATED, 16, BAD | {"holdout_f1": 0.9}, monitor=Metric.F1) == 15
+
+
+@pytest.mark.parametrize(
+    ("log", "metrics", "expected"),
+    [
+        pytest.param(VALIDATED, GOOD, 20, id="as good"),
+        pytest.param(VALIDATED, BAD, None, id="worse"),
+        pytest.param(VALIDATED, {}, None, id="no score"),
+        pytest.param(VALIDATED, {"holdout_accuracy": 0.9}, None, id="other examples"),
+        pytest.param(VALIDATED.revalidated({}), GOOD, None, id="outdated"),
+        pytest.param(HELD_OUT, {"holdout_accuracy": 0.9, UNCONFIRMED: 1}, None, id="unconfirmed"),
+    ],
+)
+def test_another_model_is_chosen_only_if_it_is_known_to_be_as_good(
+    log: ReleaseLog, metrics: dict[str, float], expected: int | None
+) -> None:
+    restarted = replace(log, restarted=11)
+    assert chosen(restarted, 20, metrics) == expected
+    assert chosen(restarted, 20, metrics, caught_up=True) is not None
 
 
 async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> None:

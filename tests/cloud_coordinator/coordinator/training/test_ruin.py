@@ -83,6 +83,8 @@ def course_of(accuracies: list[float]) -> Course:
         ([0.9] * 19 + [0.8], 0.76, False),
         ([0.9] * 19 + [0.8], 0.74, True),
         ([0.9, 0.5] + [0.9] * 18, 0.84, True),
+        ([0.9] * 9 + [0.5] + [0.9] * 10, 0.84, True),
+        ([0.9] * 10 + [0.5] + [0.9] * 9, 0.84, False),
     ],
 )
 def test_a_version_is_ruined_if_it_is_far_below_the_best(before: list[float], accuracy: float, ruined: bool) -> None:
@@ -93,6 +95,16 @@ def test_a_gap_within_the_sampling_error_of_a_small_validation_set_ruins_no_vers
     course = course_of([0.9] * 20)
     assert not course.is_ruined(0.8, 100)
     assert course.is_ruined(0.75, 100)
+
+
+@pytest.mark.parametrize(("accuracy", "ruined"), [(0.125, False), (0.124, True)])
+def test_a_gap_must_exceed_three_standard_errors(accuracy: float, ruined: bool) -> None:
+    # At an accuracy of one half on 32 examples, the standard error of a difference is exactly an eighth.
+    assert course_of([0.5] * 20).is_ruined(accuracy, 32) == ruined
+
+
+def test_one_validation_example_cannot_ruin_a_version() -> None:
+    assert not course_of([0.93] * 20).is_ruined(0.0, 1)
 
 
 @pytest.mark.parametrize(("accuracy", "f1", "published"), [(0.82, 0.9, True), (0.9, 0.82, False)])

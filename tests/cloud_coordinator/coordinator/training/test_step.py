@@ -74,7 +74,12 @@ def config(name: OptimizerName = OptimizerName.FEDAVG, **patch: Any) -> Coordina
 
 
 def step(
-    settings: CoordinatorConfig, state: ServerState | None = None, *, plan: Plan = PLAN, card: ModelCard = CARD
+    settings: CoordinatorConfig,
+    state: ServerState | None = None,
+    *,
+    plan: Plan = PLAN,
+    card: ModelCard = CARD,
+    largest: float = 0.0,
 ) -> Step:
     total = Accumulator(RING, capacity=10)
     for update in UPDATES:
@@ -87,6 +92,7 @@ def step(
         state=state or ServerState(),
         clips=CLIPS,
         config=settings,
+        largest=largest,
     )
 
 
@@ -165,3 +171,14 @@ def test_frozen_statistics_do_not_move() -> None:
     moved = read_weights(step(config(), plan=plan, card=card).patched.file, CARD.table) - read_weights(FILE, CARD.table)
     assert moved[:-5].any()
     assert not moved[-5:].any()
+
+
+def test_a_step_above_the_policys_bound_is_scaled_down_except_for_the_moving_statistics() -> None:
+    card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.MEAN))
+    free = step(config(bits=16), card=card)
+    bounded = step(config(bits=16), card=card, largest=free.moved / 4)
+    assert free.moved / 8 < bounded.moved <= free.moved / 4
+    before = read_weights(FILE, CARD.table)[-5:]
+    expected = read_weights(free.patched.file, CARD.table)[-5:] - before
+    assert expected.any()
+    assert read_weights(bounded.patched.file, CARD.table)[-5:] - before == pytest.approx(expected)
