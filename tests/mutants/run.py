@@ -1,4 +1,4 @@
-"""Run mutmut on the security checks, and compare the surviving mutants with `equivalent.txt`.
+"""Run mutmut on each group of `groups.toml`, and compare the survivors with `equivalent.txt` and `untested.txt`.
 
 mutmut works on a copy in ``runs/mutants``. `create_mutations` and `undecorate` adapt it through its internals, so its
 version is pinned. It changes only the bodies of functions, not constants or the defaults of dataclasses.
@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import argparse
 import ast
+import multiprocessing
 import os
 import shutil
 import sys
+import tomllib
 from collections import Counter
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import libcst as cst
@@ -22,32 +26,30 @@ from mutmut.mutation.data import SourceFileMutationData
 from mutmut.mutation.diff_apply import get_diff_for_mutant
 from mutmut.stats import status_by_exit_code
 
-ROOT = Path(__file__).resolve().parents[2]
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
 SCRATCH = ROOT / "runs" / "mutants"
-EQUIVALENT = ROOT / "tests" / "mutants" / "equivalent.txt"
-SOURCES = ("shared/trust/*.py", "shared/secure/*.py", "shared/model/step.py", "device/modes/disclosure.py")
+LISTS = ("equivalent.txt", "untested.txt")
 CONFIG = """
 [tool.pytest.ini_options]
-addopts = "--import-mode=importlib --noconftest --assert=plain -p no:cacheprovider"
-pythonpath = ["tests/support"]
+addopts = "--import-mode=importlib --noconftest --assert=plain -p no:cacheprovider -p pytest_asyncio.plugin"
+asyncio_mode = "auto"
+asyncio_default_fixture_loop_scope = "function"
+filterwarnings = ["error::RuntimeWarning"]
+pythonpath = [".", "tests/support"]
 
 [tool.mutmut]
 source_paths = ["fleetfed"]
 only_mutate = {only_mutate}
-also_copy = ["docs"]
+also_copy = ["docs", "examples"]
 disable_mutation_types = ["string.lower", "string.upper"]
 use_git_change_detection = false
-pytest_add_cli_args_test_selection = [
-  "tests/shared/trust", "tests/shared/secure", "tests/shared/model/test_step.py",
-  "tests/device/modes/test_disclosure.py",
-  "tests/vectors/test_secure.py",
-  # These take too long to run for each mutant.
-  "-k", "not (re_signed_bo or published_models or is_imported_lazily or on_first_masking or card_detects_file)",
-]
+pytest_add_cli_args_test_selection = {selection}
 """
 
 MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|bad")) | m.Attribute(m.Name("_log"))
 MESSAGE_VARIABLE = m.Name(m.MatchRegex("cost|counts|remedy|detail|until|valid"))
+REASON = m.Name("RejectReason") | m.Name("HeldBack")
 MESSAGE_ARGUMENT = {
     "_check_expiry": 1,
     "_not_older": 0,
@@ -60,23 +62,64 @@ MESSAGE_ARGUMENT = {
 """The position of the argument that a function uses only in its error message."""
 
 
+@dataclass
+class Group:
+    """One table of `groups.toml`.
+
+    Attributes:
+        name: The table's name.
+        functions: The functions to mutate in each file. An empty list selects all.
+        selection: The arguments that select its tests.
+    """
+
+    name: str
+    functions: dict[str, list[str]]
+    selection: list[str]
+
+
+def read_groups() -> list[Group]:
+    groups = []
+    for name, table in tomllib.loads((HERE / "groups.toml").read_text()).items():
+        functions = {}
+        for source in table["sources"]:
+            pattern, *names = source.split()
+            paths = sorted(ROOT.glob(pattern))
+            if not paths:
+                sys.exit(f"groups.toml: no file matches {pattern}")
+            for path in paths:
+                check_defined(path, names)
+                functions[str(path.relative_to(ROOT))] = names
+        selection = [*table["tests"], "-m", "not asyncio"]
+        if "without" in table:
+            selection += ["-k", f"not ({' or '.join(table['without'])})"]
+        groups.append(Group(name, functions, selection))
+    return groups
+
+
+def check_defined(path: Path, functions: list[str]) -> None:
+    for function in functions:
+        if f"def {function}(" not in path.read_text():
+            sys.exit(f"groups.toml: {path} has no function {function}")
+
+
 def wording(module):
-    """Return the nodes that only make up the text of an error or of a log message. A `RejectReason` is not text."""
+    """Return the nodes that only make up the text of an error or of a log message. A `REASON` is not text."""
     found = [*m.findall(module, m.Assign([m.AssignTarget(MESSAGE_VARIABLE)]))]
     found += m.findall(module, m.Expr(m.Call(m.Attribute(m.Name("_log")))))
     found += m.findall(module, m.Element(m.SimpleString(m.MatchRegex(r'".* .*"'))))  # A phrase in a table of rules.
     for call in m.findall(module, m.Call()):
         name = module.code_for_node(call.func).rpartition(".")[2]
         if m.matches(call.func, MESSAGE_CALL):
-            found += (each for each in call.args if not m.matches(each.value, m.Attribute(m.Name("RejectReason"))))
+            found += (each for each in call.args if not m.matches(each.value, m.Attribute(REASON)))
         elif name in MESSAGE_ARGUMENT:
             found += call.args[MESSAGE_ARGUMENT[name] :][:1]
     return {node for each in found for node in m.findall(each, m.MatchIfTrue(lambda _: True))}
 
 
-def create_mutations(*args, create=file_mutation.create_mutations):
+def create_mutations(group, filename, *args, create=file_mutation.create_mutations):
     """Return mutmut's mutations, except those of wording and those that say nothing about the tests."""
-    module, mutations, *rest = create(*args)
+    module, mutations, *rest = create(filename, *args)
+    selected = group.functions[str(filename).removeprefix("fleetfed/")]
     text = wording(module)
 
     def is_useful(old, new):
@@ -88,17 +131,20 @@ def create_mutations(*args, create=file_mutation.create_mutations):
         # None in the place of False is false too. mutmut also tries True.
         return not any(m.matches(child, m.Name("False") | m.Arg(m.Name("False"))) for child in changed)
 
-    return module, [each for each in mutations if is_useful(each.original_node, each.mutated_node)], *rest
+    kept = []
+    for mutation in mutations:
+        function = mutation.contained_by_top_level_function
+        if selected and not (isinstance(function, cst.FunctionDef) and function.name.value in selected):
+            continue
+        if is_useful(mutation.original_node, mutation.mutated_node):
+            kept.append(mutation)
+    return module, kept, *rest
 
 
 def delete_statement(node):
     """Delete a call or a `raise`, which is how a check gets lost. mutmut has no such operator."""
     if m.matches(node, m.Raise() | m.Expr(m.Call())):
         yield cst.Pass()
-
-
-file_mutation.create_mutations = create_mutations
-mutators.mutation_operators.append((cst.BaseSmallStatement, "statement", delete_statement))
 
 
 def undecorate(source: str) -> str:
@@ -114,13 +160,14 @@ def undecorate(source: str) -> str:
     return "\n".join((*lines[1:], ""))
 
 
-def copy_sources(paths: list[str]) -> None:
+def copy_sources(group: Group, paths: list[str]) -> None:
     shutil.rmtree(SCRATCH, ignore_errors=True)
-    for source, name in ((".hatch/editable/fleetfed", "fleetfed"), ("tests", "tests"), ("docs", "docs")):
-        shutil.copytree(ROOT / source, SCRATCH / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for source in (".hatch/editable/fleetfed", "tests", "docs", "examples"):
+        shutil.copytree(ROOT / source, SCRATCH / Path(source).name, ignore=shutil.ignore_patterns("__pycache__"))
     for path in paths:
         (SCRATCH / "fleetfed" / path).write_text(undecorate((ROOT / path).read_text()))
-    (SCRATCH / "pyproject.toml").write_text(CONFIG.format(only_mutate=[f"fleetfed/{path}" for path in paths]))
+    only_mutate = [f"fleetfed/{path}" for path in paths]
+    (SCRATCH / "pyproject.toml").write_text(CONFIG.format(only_mutate=only_mutate, selection=group.selection))
 
 
 def describe(path: str, mutant: str) -> str:
@@ -131,31 +178,33 @@ def describe(path: str, mutant: str) -> str:
     return f"{path} {function}: {f'DELETE {old}' if new in ('', ')', 'pass') else new}"
 
 
-def listed(paths: list[str]) -> Counter[str]:
-    """Return the explained mutants, except those of files that exist and were not selected."""
-    skipped = set(select([])) - set(paths)
-    found = Counter[str]()
-    for paragraph in EQUIVALENT.read_text().split("\n\n"):
-        if not paragraph.startswith("# "):
-            sys.exit(f"{EQUIVALENT}: this paragraph does not begin with a reason:\n{paragraph}")
-        found.update(line for line in paragraph.splitlines() if line[0] != "#" and line.split()[0] not in skipped)
-    return found
+def read_explained(groups: list[Group]) -> dict[str, list[str]]:
+    """Return the listed mutants of each file."""
+    explained: dict[str, list[str]] = {path: [] for group in groups for path in group.functions}
+    for name in LISTS:
+        for paragraph in (HERE / name).read_text().split("\n\n"):
+            if not paragraph.startswith("# "):
+                sys.exit(f"{name}: this paragraph does not begin with a reason:\n{paragraph}")
+            for line in paragraph.splitlines():
+                if line.startswith("#"):
+                    continue
+                path = line.split()[0]
+                if path not in explained:
+                    sys.exit(f"{name}: {path} is in no group. Correct or remove its lines.")
+                explained[path].append(line)
+    return explained
 
 
-def select(parts: list[str]) -> list[str]:
-    paths = sorted(str(path.relative_to(ROOT)) for pattern in SOURCES for path in ROOT.glob(pattern))
-    return [path for path in paths if not parts or any(part in path for part in parts)]
+def select(group: Group, parts: list[str]) -> list[str]:
+    if not parts or group.name in parts:
+        return list(group.functions)
+    return [path for path in group.functions if any(part in path for part in parts)]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", help="mutate only the files whose path contains one of these")
-    parser.add_argument("--jobs", default=str(os.cpu_count()), help="number of worker processes")
-    options = parser.parse_args()
-    if not (paths := select(options.parts)):
-        parser.error(f"no such file among {', '.join(SOURCES)}")
-    explained = listed(paths)
-    copy_sources(paths)
+def mutate(group: Group, paths: list[str], jobs: str) -> None:
+    copy_sources(group, paths)
+    file_mutation.create_mutations = partial(create_mutations, group)
+    mutators.mutation_operators.append((cst.BaseSmallStatement, "statement", delete_statement))
     os.chdir(SCRATCH)
     os.environ |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OPENBLAS_NUM_THREADS": "1"}
     # Property tests run only their `@example`s, so that no verdict depends on what Hypothesis draws.
@@ -163,24 +212,58 @@ def main() -> int:
     settings.load_profile("mutants")
     from mutmut.__main__ import cli  # It reads the configuration when it is imported.
 
-    cli(["run", "--max-children", options.jobs], standalone_mode=False)
+    cli(["run", "--max-children", jobs], standalone_mode=False)
 
-    outcomes, survivors = Counter[str](), Counter[str]()
+
+def run_group(group: Group, paths: list[str], listed: dict[str, list[str]], jobs: str) -> None:
+    """Mutate some files of a group, and exit with 0 if exactly the listed mutants survive."""
+    mutate(group, paths, jobs)
+    outcomes, survivors, explained = Counter[str](), Counter[str](), Counter[str]()
     for path in paths:
+        explained.update(listed[path])
         results = SourceFileMutationData(path=f"fleetfed/{path}")
         results.load()
         for mutant, code in results.exit_code_by_key.items():
             outcomes[outcome := status_by_exit_code[code]] += 1
             if outcome not in ("killed", "timeout"):
                 survivors[describe(path, mutant)] += 1
-    print(f"{outcomes.total()} mutants:", ", ".join(f"{count} {name}" for name, count in outcomes.most_common()))
+    counts = ", ".join(f"{count} {name}" for name, count in outcomes.most_common())
+    print(f"{group.name}: {outcomes.total()} mutants: {counts}")
     for title, lines in (
-        (f"Not killed. Add a test, or a reason to {EQUIVALENT}:", survivors - explained),
-        (f"Killed or gone. Remove these from {EQUIVALENT}:", explained - survivors),
+        ("Not killed. Add a test, or a reason to", survivors - explained),
+        ("Killed or gone. Remove these from", explained - survivors),
     ):
         if lines:
-            print("", title, *lines.elements(), sep="\n")
-    return int(survivors != explained or not outcomes)
+            print("", f"{title} {' or '.join(LISTS)}:", *lines.elements(), sep="\n")
+    sys.exit(int(survivors != explained or not outcomes))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", help="mutate only these groups, or the files whose path contains one")
+    parser.add_argument("--jobs", default=str(os.cpu_count()), help="number of worker processes")
+    options = parser.parse_args()
+    groups = read_groups()
+    for part in options.parts:
+        if not any(select(group, [part]) for group in groups):
+            parser.error(f"groups.toml has no group or file that matches {part}")
+    listed = read_explained(groups)
+    failed = []
+    for group in groups:
+        paths = select(group, options.parts)
+        if not paths:
+            continue
+        # mutmut keeps its configuration and the mutated modules until its process ends.
+        context = multiprocessing.get_context("fork")
+        process = context.Process(target=run_group, args=(group, paths, listed, options.jobs))
+        process.start()
+        process.join()
+        if process.exitcode:
+            failed.append(group.name)
+    if failed:
+        print(f"Failed groups: {', '.join(failed)}")
+        return 1
+    return 0
 
 
 if __name__ == "__main__":
