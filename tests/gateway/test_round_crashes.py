@@ -1,4 +1,4 @@
-"""Covers `gateway/round_state.py`. No order, repetition or crash changes a round's contributors or its sum."""
+"""Covers `gateway/machine/round_state.py`. No order, repetition or crash changes a round's contributors or its sum."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.round_state import (
+from fleetfed.gateway.machine.round_state import (
     GatewayContext,
     RoundMachine,
 )
-from fleetfed.gateway.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
+from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import MessageId
@@ -81,8 +81,8 @@ class Disk:
                 case ev.StoreReveal():
                     assert stored.commit is not None
                     stored.reveal = SentMessage(name_of("reveal"), stored.commit.header)
-                case ev.StoreAnswered():
-                    stored.answered = True
+                case ev.StoreDone():
+                    stored.done = True
                 case ev.MakeRejection(commit=rejected):
                     made = ev.RevealMade(plan=HASH, commit=rejected.header, message_id=name_of("rejection"), raw=b"")
                     self.perform(machine, machine.handle(made, T0))
@@ -102,7 +102,7 @@ class Disk:
             commit=self.record.commit,
             reveal=self.record.reveal,
             aborted=self.record.aborted,
-            answered=self.record.answered,
+            done=self.record.done,
         )
         context = GatewayContext(gateway="g", direct=True, settled=0)
         machine = RoundMachine(record, FLEET.ring, context, devices=DEVICES, gateways=("g-1",), now=T0)

@@ -18,13 +18,13 @@ from fleetfed.cloud_coordinator.coordinator.modes import plain as plain_updates
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.gateway import journal
+from fleetfed.gateway.engine.executor import InstructionExecutor
 from fleetfed.gateway.events import MemberMessage
-from fleetfed.gateway.executor import InstructionExecutor
+from fleetfed.gateway.machine.round_state import RoundMachine
+from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import MaskedRules
-from fleetfed.gateway.round_state import RoundMachine
-from fleetfed.gateway.state_machine import GatewayMachine
+from fleetfed.gateway.storage import journal
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.mqtt.retained import RetainedMessages
@@ -90,15 +90,15 @@ def _duplicate_counts() -> AbstractContextManager[Any]:
 
     def forgetful(method: Any) -> Any:
         def without(self: RoundMachine, *arguments: Any, **named: Any) -> Any:
-            accepted, ids = dict(self.record.accepted), dict(self._device_of)
+            accepted, ids = dict(self.record.accepted), set(self._message_ids)
             self.record.accepted.clear()
-            self._device_of.clear()
+            self._message_ids.clear()
             try:
                 return method(self, *arguments, **named)
             finally:
                 for name, update in accepted.items():
                     self.record.accepted.setdefault(name, update)
-                self._device_of.update(ids)
+                self._message_ids.update(ids)
 
         return without
 

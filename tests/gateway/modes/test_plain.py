@@ -118,7 +118,7 @@ async def test_quarantined_device_is_notified_not_awaited_and_its_update_rejecte
     await gateway.quiet()
     told = {name: [(each.header, each.reason) for each in gateway.receipts(name)] for name in ("d-0", "d-1", "d-2")}
     assert told == {"d-0": [], "d-1": [(hash, "quarantined")], "d-2": [(hash, "quarantined")]}
-    assert gateway.round().expected == {"d-0"}
+    assert gateway.round().devices.expected() == {"d-0"}
     await gateway.crash()
     await gateway.start()
     update = gateway.fleet.update("d-1", plan, hash, body=gateway.fleet.body(honest(1)[0]))
@@ -135,7 +135,7 @@ async def test_a_plan_waits_for_the_quarantine_list_that_it_names(gateway: Gatew
     gateway.receiver.receive(topic, encode_quarantine(("d-0",)))
     assert gateway.machine.last_round == 0
     gateway.receiver.receive(topic, listed)
-    assert gateway.round().expected == {"d-0"}
+    assert gateway.round().devices.expected() == {"d-0"}
 
 
 async def test_plan_size_is_independent_of_the_quarantine_list_length(gateway: GatewayHarness) -> None:
@@ -156,3 +156,20 @@ async def test_outlier_detection_ignores_batch_norm_statistics(gateway: GatewayH
     _, hash, _ = await site(gateway, matrix, quantization=quantization)
     assert not gateway.proposals()[-1][1].outliers
     assert np.array_equal(await revealed(gateway, hash), matrix.sum(axis=0, dtype=np.int64))
+
+
+async def test_outlier_that_arrived_before_a_restart_is_still_left_out(gateway: GatewayHarness) -> None:
+    matrix = honest(9)
+    matrix[3] = 127
+    names = [f"d-{number:02d}" for number in range(9)]
+    gateway.present(*names, "straggler")
+    plan, hash = gateway.open_round()
+    for name, row in zip(names, matrix, strict=True):
+        gateway.update(name, gateway.fleet.update(name, plan, hash, body=gateway.fleet.body(row)))
+    await gateway.quiet()
+    assert not gateway.proposals()
+    await gateway.crash()
+    await gateway.start()
+    gateway.timer(120_000)
+    await gateway.quiet()
+    assert list(gateway.proposals()[-1][1].outliers) == ["d-03"]

@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.bulletin import BulletinPublisher
-from fleetfed.gateway.coordinator_recovery import HeldMessages
-from fleetfed.gateway.executor import InstructionExecutor
-from fleetfed.gateway.journal import Journal
-from fleetfed.gateway.receiver import GatewayReceiver
-from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.round_state import GatewayContext, RoundMachine
-from fleetfed.gateway.state_machine import GatewayMachine
-from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.engine.executor import InstructionExecutor
+from fleetfed.gateway.engine.receiver import GatewayReceiver
+from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
+from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
+from fleetfed.gateway.machine.state_machine import GatewayMachine
+from fleetfed.gateway.publishing.bulletin import BulletinPublisher
+from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
+from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.gateway.storage.journal import Journal
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.retained import Payload
@@ -78,6 +78,7 @@ class GatewayHarness:
         self.upstream = SiteTopics(fleet.name, upstream)
         self.budget = 1 << 20
         self.settled = 0
+        self.timer_due: int | None = None
         self.context = GatewayContext(gateway=name, direct=upstream == "_")
         self.make_journal: Callable[[Path], Journal] = Journal
         self.randomness: Callable[[int], bytes] = secrets.token_bytes
@@ -118,6 +119,7 @@ class GatewayHarness:
             randomness=self.randomness,
             clock=lambda: fleet.now,
             on_round_over=lambda number: self.receiver.round_over(),
+            on_handled=self._set_timer,
         )
         self.relay = Relay(
             self.state / "relay",
@@ -179,6 +181,9 @@ class GatewayHarness:
             if self.writer.idle and self.worker.idle and all(task.done() for task in self.executor._tasks):
                 return
             await asyncio.sleep(0.001)
+
+    def _set_timer(self) -> None:
+        self.timer_due = self.machine.next_deadline()
 
     async def _ask(self, need: Any) -> None:
         raise AssertionError("nothing is to be asked for")

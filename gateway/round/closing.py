@@ -1,0 +1,146 @@
+"""Decide whom an open round waits for, and until when. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
+from fleetfed.shared.wire.messages import TRAINING_MARGIN, Plan
+
+AT_ONCE: Final = 0
+"""A time in unix milliseconds that has always passed."""
+EMPTY_SITE_WAIT: Final = 2_000
+"""Milliseconds for which a round stays open at a site without members, so that they can still connect."""
+READING_WAIT: Final = 120_000
+"""Milliseconds that a device gets for reading its examples. The limit keeps a hung sensor from holding up the round."""
+
+
+@dataclass(slots=True, kw_only=True)
+class SiteProgress:
+    """The state of an open round at one site. Times are in unix milliseconds.
+
+    Attributes:
+        devices: the records of the invited devices, counted.
+        updates: how many of the devices' answers are updates. The others are declines.
+        shortfall: further updates that a masked sum needs for its minimum cohort.
+        awaited_gateways: gateways below whose proposals are awaited.
+        opened: when the round opened here, or resumed after a restart.
+        deadline: when it closes in any case (`site_deadline`).
+        settled: until when presence may be incomplete after the gateway's start.
+        last_start: when the last device first became ready, or can have reconnected after an outage.
+        last_answer: when the last device answered; 0 if none has since `opened`.
+        opened_empty: whether no member was ready or asleep when the round opened.
+        must_close: whether the sum is full, or the tier above has closed the round.
+    """
+
+    devices: Tally
+    updates: int = 0
+    shortfall: int = 0
+    awaited_gateways: int = 0
+    opened: int
+    deadline: int
+    settled: int = 0
+    last_start: int = 0
+    last_answer: int = 0
+    opened_empty: bool = False
+    must_close: bool = False
+
+    @property
+    def started(self) -> int:
+        """The time from which the stragglers' training time counts."""
+        return max(self.opened, self.last_start)
+
+
+def site_deadline(plan: Plan, level: int) -> int:
+    """Return the latest time at which a gateway of ``level`` closes: ``plan.deadline`` at level 0, later above."""
+    step = (plan.expires - plan.deadline) / (plan.tiers + 1)
+    return min(plan.expires, plan.deadline + round(level * step))
+
+
+def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
+    """Return whether operators see a member as one that the round waits for.
+
+    `closes_at` may also keep the round open for absent devices, or for the site's share, without naming anybody.
+    """
+    if member.counts_as_away:
+        return member.is_occasional or shortfall > 0
+    return member.state is ParticipantState.AWAITED
+
+
+def closes_at(plan: Plan, site: SiteProgress) -> int:
+    """Return when the site closes if nothing more happens. The first rule that applies decides."""
+    if site.must_close:
+        return AT_ONCE
+    if site.awaited_gateways or _needs_missing_devices(plan, site):
+        return site.deadline
+
+    due = max(_stragglers_due(plan, site), site.settled)
+    if site.opened_empty and not site.devices.present and not site.devices.answered:
+        due = max(due, site.opened + EMPTY_SITE_WAIT)
+    return min(due, site.deadline)
+
+
+def stragglers_had_time(plan: Plan, site: SiteProgress, now: int) -> bool:
+    """Return whether members that are still awaited have had their training time, or the whole round."""
+    allowed = _answer_time(plan)
+    if allowed and now >= site.started + allowed:
+        return True
+    return now >= site.deadline
+
+
+def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
+    """Return whether the site has too few updates for them to count, and the missing devices could change that."""
+    devices = site.devices
+    coming = devices.awaited + devices.away
+    if 0 < site.shortfall <= coming + devices.absent:
+        return True
+    # The fleet needs a minimum of updates too, and each site supplies its share.
+    below_share = _part(plan.quorum.share, devices.answered + coming) - site.updates
+    return 0 < below_share <= coming
+
+
+def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
+    """Return until when the round waits for devices that it can do without."""
+    devices, allowed = site.devices, _answer_time(plan)
+    counted_on = devices.expected + devices.occasional
+    if devices.answered == counted_on:
+        return AT_ONCE
+
+    started = site.started
+    if devices.reading:
+        started += READING_WAIT
+
+    has_quorum = devices.answered >= max(1, _part(plan.quorum.fraction, counted_on))
+    if has_quorum:
+        if not devices.awaited:
+            return AT_ONCE
+        if allowed:
+            return started + allowed
+        # Without a training time, stragglers get twice as long as the others took.
+        return started + 2 * _time_of_others(plan, site)
+
+    # Below the quorum, the round gives up early only if no missing device has a known reason to be late.
+    has_excuse = devices.delayed or devices.occasional
+    if allowed and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
+        return started + 2 * allowed
+    return site.deadline
+
+
+def _time_of_others(plan: Plan, site: SiteProgress) -> int:
+    """Return the milliseconds that the devices with an answer have taken."""
+    if site.last_answer:
+        return site.last_answer - site.opened
+    # They all answered before a restart, and the journal has no times. So this is an upper bound.
+    return site.opened - plan.opened
+
+
+def _answer_time(plan: Plan) -> int:
+    """Return the milliseconds in which a ready device trains and sends its update; 0 if the plan sets no limit."""
+    return round(1000 * TRAINING_MARGIN * plan.seconds)
+
+
+def _part(fraction: float, devices: int) -> int:
+    # 1e-9: a fraction such as 0.7 of 10 must not become 8.
+    return math.ceil(fraction * devices - 1e-9)
