@@ -122,7 +122,7 @@ $(VENV)/.mutants: $(VENV)/.dev
 	@touch $@
 
 .PHONY: mutants
-mutants: $(VENV)/.mutants ## Run mutation tests of the security checks; ARGS=trust/metadata selects files
+mutants: $(VENV)/.mutants ## Run mutation tests; ARGS=gateway selects a group, and ARGS=trust/metadata selects files
 	$(BIN)/python tests/mutants/run.py $(ARGS)
 
 # These suites run serially, because their tests share one fleet.

@@ -26,6 +26,17 @@ jobs:
           name: test-all
           path: runs/test-all*
 
+  mutants:
+    name: Mutation tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make mutants
+
   arm64:
     name: Native arm64
     runs-on: ubuntu-24.04-arm

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import gc
 import multiprocessing
 import os
 import shutil
@@ -202,6 +203,7 @@ def select(group: Group, parts: list[str]) -> list[str]:
 
 
 def mutate(group: Group, paths: list[str], jobs: str) -> None:
+    gc.set_threshold(100_000)  # Otherwise, the collector keeps scanning the syntax trees of all mutants.
     copy_sources(group, paths)
     file_mutation.create_mutations = partial(create_mutations, group)
     mutators.mutation_operators.append((cst.BaseSmallStatement, "statement", delete_statement))

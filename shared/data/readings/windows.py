@@ -60,7 +60,7 @@ class _Held:
     """One channel's valid readings in order of time, each with the first and the last row that may hold it."""
 
     def __init__(self, channel: Channel, recording: Recording, period: float) -> None:
-        readings = recording.readings.get(channel.name, np.empty(0, READING))
+        readings = recording.readings.get(channel.name, np.zeros(0, READING))
         low, high = np.array(channel.range, np.float32)
         readings = readings[(readings["value"] >= low) & (readings["value"] <= high)]
         readings = readings[np.argsort(readings["time"], kind="stable")]

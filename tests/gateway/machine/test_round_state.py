@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 from fleetfed_testing.plans import changed_plan
@@ -32,11 +33,13 @@ from fleetfed.gateway.machine.round_state import (
     GatewayContext,
     RoundMachine,
 )
+from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, site_deadline
 from fleetfed.gateway.round.retry import RETRY, RETRY_CAP
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import (
@@ -58,13 +61,16 @@ def make() -> Any:
     """Makes machines, and checks every invariant of each when the test is over."""
     made: list[RoundMachine] = []
 
-    def build(*devices: str, gateways: tuple[str, ...] = (), plan: Plan = PLAN, **context: Any) -> RoundMachine:
+    def build(
+        *devices: str, gateways: tuple[str, ...] = (), plan: Plan = PLAN, attendance: Any = None, **context: Any
+    ) -> RoundMachine:
         machine = RoundMachine(
             SavedRound(plan=plan, hash=HASH),
             FLEET.ring,
             GatewayContext(**{"gateway": "g", "direct": True, "settled": 0, **context}),
             devices=devices,
             gateways=gateways,
+            attendance=attendance,
             now=T0,
         )
         machine.handle(ev.UpstreamConnected(), T0)
@@ -351,6 +357,70 @@ def test_device_that_keeps_restarting_extends_the_round_only_once(make: Make) ->
         for state in (MemberState.LOST, MemberState.READY):
             machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=state), now)
         assert machine.next_deadline() == T0 + 1_000 + 2_400
+
+
+def test_full_round_closes_at_once_and_rejects_further_devices(make: Make) -> None:
+    machine = make("a", "b", plan=changed_plan(PLAN, quorum=replace(PLAN.quorum, cohort_cap=1)))
+    assert only(ev.MakeProposal, machine.handle(update("a"), T0)).plan == HASH
+    assert only(ev.Reject, machine.handle(update("b"), T0)).reason is RejectReason.COHORT_FULL
+
+
+@pytest.mark.parametrize(
+    ("second", "now", "reason"),
+    [
+        (update("b"), PLAN.deadline, RejectReason.LATE),
+        (update("a", version=1), T0, RejectReason.DUPLICATE),
+        (replace(update("b"), message_id=update("a").message_id), T0, RejectReason.CONFLICT),
+        (update("b", size=1), T0, RejectReason.OVERLOADED),
+    ],
+)
+def test_update_without_room_in_the_round_is_rejected_with_the_first_reason(
+    make: Make, second: ev.UpdateArrived, now: int, reason: RejectReason
+) -> None:
+    machine = make("a", "b", journal_limit=100)
+    machine.handle(update("a", size=100), T0)
+    assert only(ev.Reject, machine.handle(second, now)).reason is reason
+    assert list(machine.record.accepted) == ["a"]
+
+
+def test_outliers_are_withdrawn_as_the_round_closes_and_keep_their_reason(make: Make) -> None:
+    machine = make("a", "b", "c")
+    with mock.patch.object(type(machine.rules), "compare", return_value=SiteComparison(outliers={"a": 50, "b": 60})):
+        proposed(machine, "a", "b", "c")
+    assert list(machine.record.accepted) == ["c"]
+    assert machine.rejected == {"outlier": 2}
+    assert machine.record.void[update("a").message_id] == machine.devices.get("a").rejection == "outlier"
+
+
+@pytest.mark.parametrize(("cohort", "absent"), [(2, ["d"]), (3, ["c", "d"])])
+def test_silent_members_become_absent_and_so_does_one_whose_declines_cost_the_cohort(
+    make: Make, cohort: int, absent: list[str]
+) -> None:
+    attendance = {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
+    plan = masked_plan(2.0, minimum_cohort=cohort)
+    for _ in range(2):
+        machine = make(*"abcd", gateways=("g-1", "g-2"), plan=plan, attendance=attendance)
+        for answer in (update("a"), update("b"), declined("c"), child("g-1")):
+            machine.handle(answer, T0)
+        machine.handle(TimerFired(), plan.deadline)
+    assert attendance[MemberKind.DEVICE].absent() == absent
+    assert attendance[MemberKind.GATEWAY].absent() == ["g-2"]
+
+
+def test_resting_device_is_shown_as_awaited_only_while_the_cohort_needs_it(make: Make) -> None:
+    machine = make(*"abc", gateways=("g-1", "g-2"), plan=masked_plan(2.0, minimum_cohort=2))
+    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="c", state=MemberState.RESTING), T0)
+    machine.handle(ev.MemberChanged(kind=MemberKind.GATEWAY, member="g-2", state=MemberState.RESTING), T0)
+    machine.handle(update("a"), T0)
+    assert machine.awaited == {"b", "c", "g-1"}
+    machine.handle(update("b"), T0)
+    assert machine.awaited == {"g-1"}
+
+
+def test_abandoned_round_stops_repeating_its_proposal(make: Make) -> None:
+    machine = proposed(make("a"), "a")
+    assert kinds(machine.handle(TimerFired(), PLAN.expires + KEPT)) == ["StoreDone"]
+    assert machine.next_deadline() is None
 
 
 # --- Repetitions -----------------------------------------------------------------------------------------------------

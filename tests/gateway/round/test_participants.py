@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 from fleetfed.gateway.round.participant import Tally
 from fleetfed.gateway.round.participants import Participants
 from fleetfed.shared.node.attendance import Attendance
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import READING_DATA, MemberState
 
 
 def attendance_without(member: str) -> Attendance:
@@ -67,3 +69,24 @@ def test_leaving_while_awaited_is_a_miss_however_the_round_ends() -> None:
         participants.record_presence("d-3", MemberState.DISCONNECTED, "", 7)
         participants.update_attendance(had_time=False)
     assert not attendance.awaits("d-3")
+
+
+def test_records_count_answers_from_the_journal_and_members_that_read_their_data() -> None:
+    participants = Participants(Attendance(), present={"d-1", "d-2"}, answered={"d-1"})
+    participants.record_presence("d-2", MemberState.READY, READING_DATA, 7)
+    assert participants.tally == Tally(answered=1, awaited=1, reading=1, present=2)
+    assert participants.last_answer == 0
+
+
+def test_training_time_restarts_only_for_a_member_that_was_not_ready() -> None:
+    participants = Participants(Attendance(), present={"d-1"}, away={"d-2": False})
+    participants.record_presence("d-2", MemberState.READY, "", 7)
+    participants.record_presence("d-1", MemberState.READY, "", 9)
+    assert participants.last_start == 7
+
+
+def test_attendance_learns_who_answered_who_was_silent_and_who_missed_the_round() -> None:
+    attendance = mock.Mock(wraps=attendance_without("d-3"))
+    participants = Participants(attendance, present={"d-1", "d-2", "d-3"}, answered={"d-1"}, away={"d-4": False})
+    participants.update_attendance(had_time=True)
+    attendance.record_round.assert_called_once_with(answered={"d-1"}, silent={"d-2", "d-3"}, missed={"d-2"})

@@ -214,3 +214,9 @@ def test_convolution_keeps_the_sum_of_each_input_channel_by_rounding_its_closest
     kernel = constant("int8", 1, 1, 3, 2)
     store([kernel], kind="CONV_2D", kernel=[[[[0.45, 0.2], [0.4, 0.25], [0.35, 0.3]]]])
     assert kernel.raw.tolist() == [[[[1, 0], [0, 0], [0, 1]]]]
+
+
+def test_convolution_keeps_the_sums_of_input_channels_whose_errors_cancel() -> None:
+    kernel = constant("int8", 1, 1, 2, 2)
+    store([kernel], kind="CONV_2D", kernel=[[[[0.4, -0.4], [0.3, -0.3]]]])
+    assert kernel.raw.tolist() == [[[[1, -1], [0, 0]]]]
