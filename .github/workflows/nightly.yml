@@ -61,3 +61,14 @@ jobs:
           python-version: "3.11"
       - run: sudo .ci/packages
       - run: make coverage
+
+  mutants:
+    name: Mutation tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make mutants
