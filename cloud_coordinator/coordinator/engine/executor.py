@@ -67,7 +67,8 @@ class InstructionExecutor:
                 self.publisher.end()
             case events.StoreCommit():
                 if self.machine.run.config.aggregation.minimum_owners > 1:
-                    self.fleet.owners |= {member.device: member.owner for member in instruction.proposal.members}
+                    owners = {member.device: member.owner for member in instruction.proposal.members}
+                    self.fleet.update_owners(instruction.proposal.gateway, owners)
                 return [self.exchanges.commit(instruction, now)]
             case events.SendCommit(gateway):
                 self.responder.resend_commit(self._exchange(gateway))

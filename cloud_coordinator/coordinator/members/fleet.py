@@ -53,6 +53,7 @@ class KnownFleet:
         progress: The highest progress that gateways reported for the last round. They reset it when the round ends.
         owners: The owner of each device that has sent an update since the coordinator started, or empty unless rounds
             need several owners.
+        owner_changes: How often each gateway's updates have changed `owners`.
     """
 
     def __init__(self) -> None:
@@ -62,6 +63,7 @@ class KnownFleet:
         self.indexes: dict[str, ListIndex] = {}
         self.progress = Progress()
         self.owners: dict[str, str] = {}
+        self.owner_changes = Counter[str]()
         self._contests: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
@@ -107,6 +109,12 @@ class KnownFleet:
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         self.lists[gateway] = devices
         self.indexes[gateway] = ListIndex(devices)
+
+    def update_owners(self, gateway: str, owners: dict[str, str]) -> None:
+        """Record the owner of each device in a gateway's proposal."""
+        if not owners.items() <= self.owners.items():
+            self.owners |= owners
+            self.owner_changes[gateway] += 1
 
     def revoke(self, serials: Container[int]) -> bool:
         """Remove the gateways whose certificates are revoked; return whether anything changed."""

@@ -49,7 +49,7 @@ def find_short_sites(
             absent=fleet.absent(gateway),
             quarantined=quarantined,
             config=config,
-            owners=len(fleet.owners),
+            owner_changes=fleet.owner_changes[gateway],
             gone=index.away_since(now - longest_absence(1000 * config.deadline)),
         )
         check = partial(_check_list, inputs=inputs, owner_of=fleet.owners, now=now)
@@ -66,7 +66,7 @@ class _Inputs:
         absent: Its devices that missed the last rounds.
         quarantined: Ids of the quarantined devices of the whole fleet.
         config: The configuration of the rounds.
-        owners: Number of devices whose owner is known.
+        owner_changes: How often the known owners of its devices have changed.
         gone: Number of its devices that are not expected back. Time changes nothing else.
     """
 
@@ -74,7 +74,7 @@ class _Inputs:
     absent: frozenset[str]
     quarantined: frozenset[str]
     config: RoundConfig
-    owners: int
+    owner_changes: int
     gone: int
 
 

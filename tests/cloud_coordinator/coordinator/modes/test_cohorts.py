@@ -91,9 +91,11 @@ def test_site_is_not_reported_for_a_small_fraction_or_for_devices_that_left_rece
 def test_too_few_owners_are_reported_once_owners_are_known() -> None:
     fleet = fleet_of(*NORTH)
     assert find(fleet, minimum_owners=2) == ()
-    fleet.owners = {device.id: "ward-3" for device in NORTH}
+    fleet.update_owners("g", {device.id: "ward-3" for device in NORTH})
     (short,) = find(fleet, minimum_owners=2)
     assert (short.devices, short.owners, short.owners_needed) == (5, 1, 2)
+    fleet.update_owners("g", {"d-1": "ward-4"})
+    assert find(fleet, minimum_owners=2) == ()
 
 
 def test_site_with_truncated_device_list_is_not_reported() -> None:
