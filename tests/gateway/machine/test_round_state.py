@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -621,7 +622,8 @@ def test_dp_round_outcomes_omit_data_dependent_decline_reasons(make: Make, reaso
 def test_restart_leaves_stragglers_their_time_if_the_plan_sets_none(make: Make) -> None:
     before = make(*"abc", plan=FLEET.plan(1, quorum=0.3)[0])
     before.handle(update("a"), T0 + 3_000)
-    after = RoundMachine(before.record, FLEET.ring, before.context, devices="abc", gateways=(), now=T0 + 4_000)
+    saved = deepcopy(before.record)
+    after = RoundMachine(saved, FLEET.ring, before.context, devices="abc", gateways=(), now=T0 + 4_000)
     assert after.next_deadline() == T0 + 12_000
     after.handle(update("b"), T0 + 4_050)
     assert after.next_deadline() == T0 + 12_100

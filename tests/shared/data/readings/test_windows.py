@@ -44,7 +44,7 @@ def test_the_last_of_several_readings_with_the_same_time_counts() -> None:
     assert grid_of(*readings).values(np.arange(3))[:, 0].tolist() == [87, 88, 89]
 
 
-@pytest.mark.parametrize(("most", "expected"), [(9, [1, 2, 3, 50, 51, 52]), (3, [50, 51, 52]), (2, [52])])
+@pytest.mark.parametrize(("most", "expected"), [(9, [1, 2, 3, 50, 51, 52]), (3, [50, 51, 52]), (2, [52]), (0, [])])
 def test_recorded_rows_are_those_of_the_latest_readings_without_the_gaps(most: int, expected: list[int]) -> None:
     rows = grid_of((10, 1), (500, 2), (520, 3)).recorded_rows(most)
     np.testing.assert_array_equal(rows, np.array(expected, np.int64), strict=True)
