@@ -3,7 +3,7 @@
 Every device moves one coordinate of its own, further than the clip. So the sum holds the limit there for whoever was
 counted once, twice that for whoever was counted twice, and nothing for whoever was lost.
 
-The default tests kill the broker, or every process at once. Those marked `slow` kill one of the others.
+The default test kills every process at once. Those marked `slow` kill one at a time.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ async def test_coordinator_killed_mid_round_completes_the_round_after_restart(tm
         await assert_counted_once(fleet, 4)
 
 
-@pytest.mark.parametrize("broker", [pytest.param("mosquitto", marks=[pytest.mark.slow, pytest.mark.smoke]), "embedded"])
+@pytest.mark.slow
+@pytest.mark.parametrize("broker", [pytest.param("mosquitto", marks=pytest.mark.smoke), "embedded"])
 async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, broker: str) -> None:
     engine = MosquittoBroker() if broker == "mosquitto" else None
     async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=engine) as fleet:

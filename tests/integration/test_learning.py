@@ -46,14 +46,14 @@ class Boosted(Fit):
         return {name: each + factor * (trained[name] - each) for name, each in weights.items()}
 
 
-@pytest.mark.parametrize("mode", ["secure", "plain"])
 @pytest.mark.parametrize("name", ["rare_10", *SHORT, *(pytest.param(each, marks=pytest.mark.slow) for each in LONG)])
-def test_default_settings_learn_as_much_as_float32_fedavg(name: str, mode: str) -> None:
+def test_default_settings_learn_as_much_as_float32_fedavg(name: str) -> None:
     exact, task = control(task_of(name, 10 if name in SHORT else 0))
-    score, run = fleet(task, mode=mode)
-    assert not learns_less(task, score, [exact])
     assert learns_less(task, task.score(task.first), [exact])
-    assert name in ("unequal", "sketched") or not run.warnings
+    for mode in ("secure", "plain"):
+        score, run = fleet(task, mode=mode)
+        assert not learns_less(task, score, [exact]), mode
+        assert name in ("unequal", "sketched") or not run.warnings, mode
 
 
 def test_first_round_of_fine_tuning_is_resolved() -> None:

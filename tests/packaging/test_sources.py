@@ -50,5 +50,5 @@ def test_version_string_is_defined_in_only_one_source_file() -> None:
 
 def test_privacy_accounting_does_not_use_amplification_by_sampling() -> None:
     """Who takes part in a round is public, so no event of sampling may lower the cost of its noise."""
-    event = re.compile(r"\w*(?:[Ss]ampled|[Aa]mplif)\w*DpEvent")
+    event = re.compile(r"(?:[Ss]ampled|[Aa]mplif)\w*DpEvent")
     assert not [(name(path), found) for path in sources() for found in event.findall(path.read_text())]

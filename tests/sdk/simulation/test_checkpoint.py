@@ -55,6 +55,13 @@ def test_run_stopped_by_aborted_rounds_resumes_from_its_checkpoint(tmp_path: Pat
     assert (last["round"], last["outcome"]) == (11, "committed")
 
 
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> bytes:
+    path = tmp_path_factory.mktemp("checkpoint") / "kept"
+    run(checkpoint=path)
+    return path.read_bytes()
+
+
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -68,14 +75,13 @@ def test_run_stopped_by_aborted_rounds_resumes_from_its_checkpoint(tmp_path: Pat
     ],
 )
 def test_checkpoint_mismatch_error_names_the_changed_arguments(
-    tmp_path: Path, changes: dict[str, Any], words: str
+    tmp_path: Path, checkpoint: bytes, changes: dict[str, Any], words: str
 ) -> None:
     path = tmp_path / "kept"
-    run(checkpoint=path)
-    before = path.read_bytes()
+    path.write_bytes(checkpoint)
     with pytest.raises(ConfigError, match=rf"{words}\. Repeat that call"):
         run(checkpoint=path, **changes)
-    assert path.read_bytes() == before
+    assert path.read_bytes() == checkpoint
 
 
 def test_a_corrupt_file_and_an_unusable_path_are_rejected(tmp_path: Path) -> None:

@@ -3,23 +3,12 @@
 from __future__ import annotations
 
 import ast
-import functools
-import io
-import tokenize
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[3]
 PACKAGES: Final = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
-
-_LAYOUT: Final = {
-    tokenize.COMMENT,
-    tokenize.NL,
-    tokenize.NEWLINE,
-    tokenize.INDENT,
-    tokenize.DEDENT,
-    tokenize.ENDMARKER,
-}
 
 
 def sources() -> list[Path]:
@@ -32,23 +21,9 @@ def name(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@functools.cache
-def nodes(path: Path) -> tuple[ast.AST, ...]:
+def nodes(path: Path) -> Iterator[ast.AST]:
     """Every node of a module's syntax tree."""
-    return tuple(ast.walk(ast.parse(path.read_text())))
-
-
-def code_lines(path: Path) -> int:
-    """The number of a module's lines without blank lines, comments and docstrings."""
-    code: set[int] = set()
-    for token in tokenize.generate_tokens(io.StringIO(path.read_text()).readline):
-        if token.type not in _LAYOUT:
-            code.update(range(token.start[0], token.end[0] + 1))
-    for node in nodes(path):
-        match node:
-            case ast.Expr(value=ast.Constant(value=str()), lineno=first, end_lineno=int(last)):
-                code.difference_update(range(first, last + 1))
-    return len(code)
+    return ast.walk(ast.parse(path.read_text()))
 
 
 def foreign_private_names() -> list[tuple[str, str]]:

@@ -38,6 +38,7 @@ HONEST = Contribution(
 WORSE = Comparison(examples=100, newer=0.0, older=1.0, better=0, worse=1)
 SHIFTED = (0.6, 0.1, 0.1, 0.1, 0.1, *[10.0] * 12, *PROFILE[-12:])
 SITES = pytest.mark.parametrize("count", [1, 2, 3])
+LYING_SITES = pytest.mark.parametrize(("count", "liars"), [(1, 1), (2, 1), (2, 2), (3, 1), (3, 2)])
 
 
 class Site(ScriptedGateway):
@@ -115,8 +116,7 @@ async def test_default_settings_cause_no_warning(make: Make, count: int) -> None
     assert await fleet.warnings() == ""
 
 
-@SITES
-@pytest.mark.parametrize("liars", [1, 2])
+@LYING_SITES
 async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=5)
     await fleet.rounds(3)
@@ -126,8 +126,7 @@ async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: 
     assert ("`fleetfed round resume`" in (await fleet.world.ask(Command.ROUND_STATUS)).result["waiting_for"]) == pauses
 
 
-@SITES
-@pytest.mark.parametrize("liars", [1, 2])
+@LYING_SITES
 async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=2)
     await fleet.rounds(3)
@@ -137,8 +136,7 @@ async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make
     assert ("was not rolled back" in await fleet.warnings()) == (count < 3)
 
 
-@SITES
-@pytest.mark.parametrize("liars", [1, 2])
+@LYING_SITES
 async def test_drift_alarm_is_raised_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=100, drift=DriftConfig())
     await fleet.rounds(1)
@@ -154,24 +152,21 @@ async def test_single_sum_can_reach_the_target_if_minimum_sums_is_one(make: Make
 
 
 @SITES
-@pytest.mark.parametrize(
-    "claim",
-    [{"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}],
-    ids=["large", "small", "clipped"],
-)
-async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_warning(
-    make: Make, count: int, claim: dict[str, Any]
-) -> None:
-    honest, fleet = make(count), make(count)
-    for site in honest.sites + fleet.sites:
-        site.moves = False
-    await honest.rounds(7)
-    await fleet.rounds(7, **claim)
-    expected, found = (each.world.plan()[0].train.quantization for each in (honest, fleet))
-    ratios = np.divide(found.clips, expected.clips)
-    assert all(0.9 < each < 9 for each in ratios)
-    assert ("clips.reach" in await fleet.warnings()) == (max(ratios) > 1.1)
-    assert "clips.reach" not in await honest.warnings()
+async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_warning(make: Make, count: int) -> None:
+    async def clips_after(**claim: Any) -> tuple[tuple[float, ...], str]:
+        fleet = make(count)
+        for site in fleet.sites:
+            site.moves = False
+        await fleet.rounds(7, **claim)
+        return fleet.world.plan()[0].train.quantization.clips, await fleet.warnings()
+
+    honest, warnings = await clips_after()
+    assert "clips.reach" not in warnings
+    for claim in ({"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}):
+        forged, warnings = await clips_after(**claim)
+        ratios = np.divide(forged, honest)
+        assert all(0.9 < each < 9 for each in ratios), claim
+        assert ("clips.reach" in warnings) == (max(ratios) > 1.1), claim
 
 
 @pytest.mark.parametrize(
