@@ -106,6 +106,7 @@ def test_revoked_invitation_revokes_its_devices_even_those_that_nobody_has_seen(
 def test_revoked_device_or_server_takes_no_other_member_with_it() -> None:
     revoked = RevokedSerials([0, 7, 7 * SERIALS + 1])
     assert [each for each in (1, 7, 7 * SERIALS + 1, 7 * SERIALS + 2) if each in revoked] == [7, 7 * SERIALS + 1]
+    assert SERIALS + 1 in RevokedSerials([SERIALS])
     assert SERIALS in RevokedSerials([SERIALS])
 
 
@@ -117,7 +118,8 @@ def test_certificate_with_the_longest_names_and_the_last_number_fits() -> None:
 
 
 def test_derivations_match_known_vectors() -> None:
-    assert INVITATION.public.hex() == "0a11d1577a730a94764b2c34a50c782acc894a91adc2e86bec56190201b08afe"
+    key = admission.invitation_key(bytes(16))
+    assert key.public.hex() == "0a11d1577a730a94764b2c34a50c782acc894a91adc2e86bec56190201b08afe"
     assert certificate().serial == 33854308237
     assert admission.label_of(0x5E884898) == "i-5e884898eb"
     assert certificate().admission[32:].hex()[::16] == "575bb6939fbd9bb8"
@@ -133,3 +135,19 @@ def test_label_gives_its_number_back(number: int) -> None:
 )
 def test_mistyped_or_impossible_label_names_no_invitation(text: str) -> None:
     assert admission.number_of(text) is None
+
+
+def test_new_numbers_range_from_one_to_the_last_invitation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("secrets.randbelow", lambda _: 0)
+    assert admission.new_number() == 1
+    monkeypatch.setattr("secrets.randbelow", lambda bound: bound - 1)
+    assert admission.new_number() == MAX_INVITATION
+
+
+def test_revoked_id_locks_out_an_enrolled_device_but_not_a_member_of_the_authority() -> None:
+    enrolled = certificate()
+    checking = verifier()
+    checking.revoke(Revocations(version=2, devices=(enrolled.id,)))
+    with pytest.raises(RemoteProtocolError, match="is revoked"):
+        checking.certificate(issue(enrolled, HUB), now=NOW)
+    checking.certificate(issue(replace(enrolled, admission=b""), AUTHORITY), now=NOW)

@@ -10,7 +10,16 @@ import pytest
 from fleetfed_testing.trust_repository import key
 
 from fleetfed.shared.errors import LocalProtocolError, RemoteProtocolError
-from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end, claimed_site, issue, issuer, verify
+from fleetfed.shared.trust.certificates import (
+    Certificate,
+    Role,
+    claimed_end,
+    claimed_site,
+    claimed_start,
+    issue,
+    issuer,
+    verify,
+)
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 
 AUTHORITY = key("authority")
@@ -86,3 +95,9 @@ def test_claimed_expiry_is_read_without_verification() -> None:
     assert claimed_end(issue(replace(CERTIFICATE, not_after=99), key("forger"))) == 99
     assert claimed_end(FIXED) == 1
     assert claimed_end(FIXED[:-1]) is None
+
+
+def test_claimed_start_is_read_without_verification() -> None:
+    forged = issue(replace(CERTIFICATE, not_before=5, not_after=99), key("forger"))
+    assert claimed_start(forged) == claimed_start(forged[: len(FIXED)]) == 5
+    assert claimed_start(forged[: len(FIXED) - 1]) == 0

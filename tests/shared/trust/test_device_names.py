@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fleetfed.shared.trust.admission import label_of
-from fleetfed.shared.trust.device_names import safe_name
+from fleetfed.shared.trust.device_names import safe_name, with_name
 
 
 @pytest.mark.parametrize(
@@ -21,8 +21,15 @@ from fleetfed.shared.trust.device_names import safe_name
         ("--undo", "name:--undo"),
         ("Alice", "name:Alice"),
         ("1" * 64 + "x", "name:" + "1" * 59),
+        ("1" * 63 + " x", "name:" + "1" * 59),
+        ("-" * 58 + " x", "name:" + "-" * 58),
     ],
 )
 def test_a_name_is_plain_short_and_unlike_any_id(claimed: str, shown: str) -> None:
     assert safe_name(claimed, {"alice"}) == shown
     assert safe_name(shown, {"alice"}) == shown
+
+
+def test_id_is_followed_by_a_name_only_if_the_device_has_one() -> None:
+    assert with_name("d-1", {"d-1": "till"}) == "d-1 (till)"
+    assert with_name("d-2", {"d-1": "till"}) == "d-2"

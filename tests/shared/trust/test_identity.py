@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import stat
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -114,3 +115,42 @@ def test_a_certificate_of_another_authority_is_rejected(saved: Path) -> None:
 def test_wrong_role_error_reports_actual_and_required_role(saved: Path) -> None:
     with pytest.raises(ConfigError, match="has the device role, but this command needs gateway credentials"):
         Identity.load(saved, role=Role.GATEWAY)
+
+
+def certified(identity: Identity, issuer: SigningKey, role: Role = Role.DEVICE) -> Identity:
+    certificate = replace(identity.certificate, role=role)
+    return replace(identity, certificate=certificate, encoded_certificate=issue(certificate, issuer))
+
+
+@pytest.mark.parametrize("role", [Role.OPERATOR, Role.VIEWER, Role.KEY_PUBLISHER])
+def test_each_operator_role_loads_as_an_operator(saved: Path, role: Role) -> None:
+    authority = SigningKey.generate()
+    replace(certified(Identity.load(saved), authority, role), authority_key=authority.public).save(saved)
+    assert Identity.load(saved, role=Role.OPERATOR).certificate.role is role
+
+
+def test_fleet_file_names_the_member_and_its_authority_and_nothing_else(saved: Path) -> None:
+    authority = Identity.load(saved).authority_key.hex()
+    table = tomllib.loads((saved / FLEET_FILE).read_text())
+    assert table == {"fleet": "f", "id": "d-1", "role": "device", "site": "s", "authority": authority}
+
+
+def test_identity_between_two_hubs_loads_with_a_certificate_of_either_and_no_other(saved: Path) -> None:
+    old, new, stranger = (SigningKey.generate() for _ in range(3))
+    identity = replace(certified(Identity.load(saved), old), issuer_key=old.public)
+    identity.save(saved, next_issuer=new.public)
+    assert Identity.load(saved).issuer_key == old.public
+    (saved / CERTIFICATE_FILE).write_bytes(issue(identity.certificate, new))
+    assert Identity.load(saved).issuer_key == new.public
+    for invalid in (issue(identity.certificate, stranger), b""):
+        (saved / CERTIFICATE_FILE).write_bytes(invalid)
+        with pytest.raises(ConfigError, match="bad_certificate"):
+            Identity.load(saved)
+
+
+def test_key_that_cannot_be_unlocked_fails_when_the_signer_is_made(saved: Path) -> None:
+    public = Identity.load(saved).key.public
+    (saved / KEY_FILE).write_text(f"fleetfed-key passphrase {public.hex()}\nnot hex\n")
+    identity = Identity.load(saved)
+    with pytest.raises(ConfigError, match="is corrupt"):
+        identity.signer(sequence=lambda: 1, randomness=bytes)

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.metadata import TrustSet, parse_files
+from fleetfed.shared.trust.metadata import TrustSet, parse_files, roots_of
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
@@ -571,3 +571,9 @@ def test_bundle_round_trips_through_the_codec() -> None:
 def test_unknown_setting_of_an_authority_marks_the_member_as_too_old() -> None:
     text = f"[[authority]]\nname = 'a'\nkey = '{'0' * 64}'\nroles = ['device']\nlimit = 1"
     assert parse_files({"authorities.toml": text.encode()})[2] == "authorities.authority.0.limit"
+
+
+def test_roots_of_a_bundle_are_listed_oldest_first() -> None:
+    owners = Owners()
+    owners.root_()
+    assert roots_of(owners.bundle()) == tuple(owners.roots)

@@ -266,7 +266,7 @@ def test_epsilon_just_below_the_privacy_floor_reports_no_gap() -> None:
 
 def test_policy_gap_for_central_dp_lists_the_required_mechanisms() -> None:
     (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.COORDINATOR))
-    assert "requires rounds with mechanism gateways or devices" in gap
+    assert "weaker differential privacy (a floor requires rounds with mechanism gateways or devices" in gap
 
 
 def test_card_allowlist_excludes_other_cards_by_default() -> None:
@@ -331,3 +331,20 @@ def test_counts_need_permission_if_the_floor_trusts_the_coordinator_with_their_n
         check_plan(trusting, policy)
     check_plan(trusting, replace(policy, exact_statistics=True))
     check_plan(changed_plan(PLAN, analytics=COUNTS), policy)
+
+
+@pytest.mark.parametrize(
+    ("training", "said"),
+    [
+        (Training(class_weight={"3": 20.0}), "class_weight ranges from 1 to 20"),
+        (Training(learning_rate=0.5, momentum=0.75, proximal=1.0), "is 0.5, expected at most 0.25"),
+    ],
+)
+def test_rejection_of_unequal_training_gives_the_figures(training: Training, said: str) -> None:
+    with pytest.raises(RemoteProtocolError, match=said):
+        check_plan(changed_plan(PLAN, training=training), Policy())
+
+
+@pytest.mark.parametrize(("limit", "gaps"), [(8.08, 0), (8.09, 1)])
+def test_privacy_floor_is_a_gap_only_beyond_one_percent_above_epsilon(limit: float, gaps: int) -> None:
+    assert len(policy_gaps(Policy(privacy=PrivacyFloor(max_epsilon=limit)), None, PRIVACY)) == gaps

@@ -7,6 +7,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind, digest, open_body, parse_header
+from fleetfed.shared.wire.limits import SHORT_MESSAGE
 
 KIND = MessageKind.UPDATE
 
@@ -41,3 +42,15 @@ def test_an_extension_and_a_known_hash_are_signed_as_given() -> None:
 )
 def test_body_is_compressed_only_when_it_becomes_smaller(body: bytes, compressed: bool) -> None:
     assert SignedFleet().signer("d-1").sign(KIND, body, now=1).header.fields.compressed is compressed
+
+
+@pytest.mark.parametrize(("size", "compressed"), [(SHORT_MESSAGE, False), (SHORT_MESSAGE + 1, True)])
+def test_plan_is_compressed_only_if_it_is_too_long_for_a_delta(size: int, compressed: bool) -> None:
+    message = SignedFleet().signer("d-1").sign(MessageKind.PLAN, bytes(size), now=1)
+    assert message.header.fields.compressed is compressed
+
+
+def test_message_id_is_random_only_for_a_kind_that_is_answered() -> None:
+    signer = SignedFleet().identity("d-1").signer(sequence=lambda: 1, randomness=lambda size: b"r" * size)
+    assert signer.sign(KIND, b"", now=1).id == b"r" * 16
+    assert signer.sign(MessageKind.RECEIPT, b"", now=1).id == bytes(16)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import importlib
 import subprocess
 import sys
@@ -272,8 +273,9 @@ def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_
     assert saved is not None
     for each in (path, path.with_name("t.copy")):
         each.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
-    with pytest.raises(UnreadableStateError, match="is corrupt"):
+    with pytest.raises(UnreadableStateError, match=r"is corrupt \(malformed") as caught:
         opened(path, identity)
+    assert caught.value.paths == (path,)
     path.write_bytes(codec.encode(replace(saved, bundle=codec.encode({"format": 1}))))
     store, _ = opened(path, identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
@@ -359,6 +361,7 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     ("role", "left", "text"),
     [
         ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew`"),
+        ("targets", 1, "targets expires in 0.0 days"),
         ("targets", 0, "targets expired 0.0 days ago"),
         (
             "timestamp",
@@ -391,7 +394,7 @@ def test_verifier_without_a_store_rejects_a_plan_that_the_policy_allows() -> Non
     fleet = SignedFleet()
     secure, _ = fleet.plan(secure=fleet.secure(minimum_cohort=5))
     fleet.verifier().check_plan(secure, now=NOW)
-    with pytest.raises(RemoteProtocolError, match="no current trust metadata"):
+    with pytest.raises(RemoteProtocolError, match="stale_trust: no current trust metadata"):
         fleet.identity("d-1").verifier().check_plan(secure, now=NOW)
 
 
@@ -442,3 +445,49 @@ import cryptography
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_stored_bundle_that_is_valid_under_a_newer_root_outlasts_a_rejected_one(tmp_path: Path) -> None:
+    owners = Owners()
+    old = owners.bundle()
+    store, _ = opened(tmp_path / "t", member(owners, "d-1"))
+    store.take(old, now=NOW)
+    owners.root_()
+    with pytest.raises(RemoteProtocolError):
+        store.take(owners.bundle(timestamp=b""), now=NOW)
+    again, _ = opened(tmp_path / "t", member(owners, "d-1"))
+    assert again.kept == old
+
+
+def test_copy_is_written_for_new_targets_but_not_for_a_new_timestamp(tmp_path: Path) -> None:
+    owners = Owners()
+    path, copy = tmp_path / "t", tmp_path / "t.copy"
+    store, _ = opened(path, member(owners, "d-1"))
+    store.take(owners.bundle(), now=NOW)
+    first = path.read_bytes()
+    owners.next()
+    store.take(owners.bundle(), now=NOW)
+    assert copy.read_bytes() == first
+    owners.next("targets")
+    store.take(owners.bundle(), now=NOW)
+    assert copy.read_bytes() == path.read_bytes() != first
+
+
+def test_state_file_without_read_permission_is_not_replaced_by_its_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owners = Owners()
+    path = tmp_path / "t"
+    opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
+    read = Path.read_bytes
+
+    def read_bytes(file: Path) -> bytes:
+        if file == path:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return read(file)
+
+    # The tests may run as root, who can read everything.
+    monkeypatch.setattr(Path, "read_bytes", read_bytes)
+    with pytest.raises(UnreadableStateError, match=r"the trust metadata in .*: Permission denied") as caught:
+        opened(path, member(owners, "d-1"))
+    assert caught.value.paths == (path,)

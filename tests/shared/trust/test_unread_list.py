@@ -45,3 +45,17 @@ def test_version_in_a_list_with_a_wrong_signature_blocks_no_replacement() -> Non
     verifier.restore_or_wait(LIST.replace(b"version\x03", b"version\x7f", 1), now=FLEET.time())
     assert "bad_signature" in verifier.list_problem
     assert verifier.revoke(Revocations(version=1))
+
+
+def test_unread_list_also_blocks_a_follower_and_is_named_as_the_cause() -> None:
+    leader, follower = FLEET.verifier(), FLEET.verifier()
+    leader.restore_or_wait(LIST[:-1], now=FLEET.time())
+    follower.follow(leader)
+    with pytest.raises(RemoteProtocolError, match="stale_trust: the stored revocation list cannot be read"):
+        follower.check_plan(FLEET.plan()[0], now=FLEET.time())
+
+
+def test_stored_header_without_its_body_is_unread_by_default() -> None:
+    verifier = FLEET.verifier()
+    assert not verifier.restore_or_wait(parse_header(LIST).encode(), now=FLEET.time())
+    assert verifier.lacks_list

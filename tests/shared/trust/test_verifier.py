@@ -322,3 +322,36 @@ def test_no_plan_or_manifest_is_read_under_an_unknown_setting() -> None:
         verifier.check_plan(unread, now=NOW)
     with pytest.raises(TooOldError, match=r"policy\.limit"):
         verifier.check_manifest(unread)
+
+
+@pytest.mark.parametrize(("issued", "now"), [(NOW, NOW + 2 * YEAR), (0, NOW)])
+def test_version_of_a_truncated_stored_list_is_verified_at_its_issue_time(issued: int, now: int) -> None:
+    verifier = identity().verifier()
+    stored = revocations(now=issued).encode()
+    assert not verifier.restore_or_wait(stored[:-1], now=now)
+    assert (verifier.list_version, verifier.stored_list_version) == (0, 2)
+    assert verifier.restore_or_wait(stored, now=now)
+    assert (verifier.list_version, verifier.stored_list_version) == (2, 2)
+
+
+@pytest.mark.parametrize(
+    ("fleet", "authority"), [("other", AUTHORITY.public), ("fleet", bytes(32))], ids=["fleet", "key"]
+)
+@pytest.mark.parametrize("named", [0, 1])
+def test_foreign_stored_list_is_void_unless_the_timestamp_names_a_list(
+    fleet: str, authority: bytes, named: int
+) -> None:
+    verifier = Verifier(fleet, authority)
+    verifier.install(Trust(revocations=named))
+    assert not verifier.restore_or_wait(revocations().encode(), now=NOW)
+    assert bool(verifier.list_problem) == bool(named)
+    assert verifier.stored_list_version == 0
+
+
+def test_device_is_revoked_by_its_id_or_its_serial() -> None:
+    verifier = identity().verifier()
+    assert not verifier.is_device_revoked("d-1", 7)
+    verifier.revoke(Revocations(version=2, serials=(7,), devices=("d-1",)))
+    assert verifier.is_device_revoked("d-1", 8)
+    assert verifier.is_device_revoked("d-2", 7)
+    assert not verifier.is_device_revoked("d-2", 8)

@@ -68,3 +68,11 @@ def test_message_under_an_unknown_policy_setting_is_retried_without_a_download()
         raise TooOldError("policy.limit")
     waiting.prerequisite_arrived()
     assert (waiting.take_missing(), waiting.ready()) == ([], [("plan", b"1")])
+
+
+def test_alternating_rejections_on_two_topics_fetch_prerequisites_only_once() -> None:
+    waiting = PendingBroadcasts()
+    for missing in ([Broadcast.TRUST], []):
+        reject(waiting, "model", b"1", RejectReason.WRONG_ROLE)
+        reject(waiting, "plan", b"6", RejectReason.WRONG_ROLE)
+        assert waiting.take_missing() == missing
