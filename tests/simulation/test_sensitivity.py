@@ -73,9 +73,9 @@ def _fact_not_stored(which: str) -> Callable[[], AbstractContextManager[Any]]:
 def _doubled_after_restart() -> AbstractContextManager[Any]:
     rebuild = Summation.rebuild
 
-    def twice(self: Summation, bodies: Any, reveals: Any) -> None:
+    def twice(self: Summation, bodies: Any, reveals: Any) -> Any:
         bodies = list(bodies)
-        rebuild(self, [*bodies, *bodies[:1]], reveals)
+        return rebuild(self, [*bodies, *bodies[:1]], reveals)
 
     return mock.patch.object(Summation, "rebuild", twice)
 
