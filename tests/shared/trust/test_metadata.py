@@ -374,6 +374,9 @@ def test_policy_with_an_unknown_rule_is_kept_and_marks_the_member_as_too_old(mon
     assert trust.update(owners.bundle(), now=NOW)
     assert trust.trust is not None
     assert trust.trust.too_old == "policy.forbid_everything"
+    restarted = TrustSet(trust.root)
+    restarted.load(trust.bundle)
+    assert restarted.trust == trust.trust
 
 
 def test_expired_targets_metadata_is_rejected() -> None:
@@ -577,3 +580,21 @@ def test_roots_of_a_bundle_are_listed_oldest_first() -> None:
     owners = Owners()
     owners.root_()
     assert roots_of(owners.bundle()) == tuple(owners.roots)
+
+
+@pytest.mark.parametrize("name", [files.POLICY, files.AUTHORITIES])
+@pytest.mark.parametrize("content", [b"=", b"\xff"])
+def test_signed_file_that_is_not_toml_is_rejected(name: str, content: bytes) -> None:
+    with pytest.raises(RemoteProtocolError, match="bad_metadata"):
+        parse_files({name: content})
+
+
+def test_timestamp_that_names_no_revocation_list_requires_none() -> None:
+    owners = Owners()
+    timestamp = tuf.parse(tuf.Timestamp, owners.parts().timestamp)
+    del timestamp.signed.unrecognized_fields[tuf.REVOCATIONS]
+    tuf.sign(timestamp, owners.timestamp_key)
+    trust = TrustSet(owners.roots[0])
+    trust.update(owners.bundle(timestamp=timestamp.to_bytes()), now=NOW)
+    assert trust.trust is not None
+    assert trust.trust.revocations == 0

@@ -417,15 +417,20 @@ def test_an_identity_with_another_root_of_the_chain_keeps_the_state(tmp_path: Pa
     assert again.trust == store.trust
 
 
-def test_tuf_is_imported_while_cryptography_is_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tuf_is_imported_while_optional_libraries_are_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    optional = ("cryptography", "asn1crypto", "pkcs11")
+    for name in optional:
+        monkeypatch.delitem(sys.modules, name, raising=False)
     seen = {}
-    monkeypatch.setattr(importlib, "import_module", lambda name: seen.update({name: sys.modules["cryptography"]}))
+    monkeypatch.setattr(
+        importlib, "import_module", lambda name: seen.update({name: [sys.modules[each] for each in optional]})
+    )
     monkeypatch.setitem(sys.modules, "cryptography", sys)
     import_tuf()
     assert not seen
     del sys.modules["cryptography"]
     opened(tmp_path / "t", member(Owners(), "d-1"))
-    assert seen == {"securesystemslib.signer": None}
+    assert seen == {"securesystemslib.signer": [None, None, None]}
     assert "cryptography" not in sys.modules
 
 
@@ -491,3 +496,13 @@ def test_state_file_without_read_permission_is_not_replaced_by_its_copy(
     with pytest.raises(UnreadableStateError, match=r"the trust metadata in .*: Permission denied") as caught:
         opened(path, member(owners, "d-1"))
     assert caught.value.paths == (path,)
+
+
+def test_copy_with_only_a_root_is_replaced_by_the_first_bundle(tmp_path: Path) -> None:
+    owners = Owners()
+    store, _ = opened(tmp_path / "t", member(owners, "d-1"))
+    owners.root_()
+    with pytest.raises(RemoteProtocolError):
+        store.take(owners.bundle(timestamp=b""), now=NOW)
+    store.take(owners.bundle(), now=NOW)
+    assert (tmp_path / "t.copy").read_bytes() == (tmp_path / "t").read_bytes()

@@ -63,3 +63,13 @@ def test_file_entry_without_length_or_sha256_is_rejected(length: int | None, alg
 
 def test_metadata_times_are_truncated_to_seconds_in_utc() -> None:
     assert tuf.moment(1999) == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+
+
+def test_targets_may_lack_delegations_but_cannot_delegate_to_another_kind_of_key() -> None:
+    targets = json.loads(Owners().parts().targets)
+    (delegated,) = targets["signed"]["delegations"]["keys"].values()
+    delegated.update(keytype="rsa", scheme="rsassa-pss-sha256")
+    with pytest.raises(RemoteProtocolError, match="is not an Ed25519 key"):
+        tuf.parse(tuf.Targets, json.dumps(targets).encode())
+    del targets["signed"]["delegations"]
+    assert tuf.parse(tuf.Targets, json.dumps(targets).encode()).signed.delegations is None

@@ -29,11 +29,11 @@ def test_nothing_is_accepted_until_a_list_of_the_same_version_arrives(stored: by
     assert verifier.too_old == ("Revocations.limit" if reason == "unknown_version" else "")
     with pytest.raises(RemoteProtocolError, match="replayed"):
         verifier.revoke(Revocations(version=2))
-    with pytest.raises(RemoteProtocolError, match=reason):
+    with pytest.raises(RemoteProtocolError, match=f"^{reason}"):
         verifier.check_plan(plan, now=now)
-    with pytest.raises(RemoteProtocolError, match=reason):
+    with pytest.raises(RemoteProtocolError, match=f"^{reason}"):
         verifier.check_manifest(manifest)
-    with pytest.raises(RemoteProtocolError, match=reason):
+    with pytest.raises(RemoteProtocolError, match=f"^{reason}"):
         verifier.require_list()
     assert verifier.restore_or_wait(LIST, now=now)
     assert (verifier.too_old, verifier.list_problem, verifier.is_revoked(77)) == ("", "", True)

@@ -17,6 +17,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldErro
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_site, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.trust.verifier import ALLOWED_SENDERS, Authority, Trust, Verifier
 from fleetfed.shared.wire.envelope import MessageKind, open_body, parse_header
@@ -355,3 +356,7 @@ def test_device_is_revoked_by_its_id_or_its_serial() -> None:
     assert verifier.is_device_revoked("d-1", 8)
     assert verifier.is_device_revoked("d-2", 7)
     assert not verifier.is_device_revoked("d-2", 8)
+
+
+def test_verifier_without_trust_metadata_has_the_default_policy() -> None:
+    assert identity().verifier().policy == Policy()
