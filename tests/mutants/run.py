@@ -1,7 +1,7 @@
 """Run mutmut on each group of `groups.toml`, and compare the survivors with `equivalent.txt` and `untested.txt`.
 
-mutmut works on a copy in ``runs/mutants``. `create_mutations` and `undecorate` adapt it through its internals, so its
-version is pinned. It changes only the bodies of functions, not constants or the defaults of dataclasses.
+mutmut works on a copy in ``runs/mutants``. `create_mutations`, `run_tests` and `undecorate` adapt it through its
+internals, so its version is pinned. It changes only the bodies of functions, not constants or dataclass defaults.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from hypothesis import Phase, settings
 from mutmut.mutation import file_mutation, mutators
 from mutmut.mutation.data import SourceFileMutationData
 from mutmut.mutation.diff_apply import get_diff_for_mutant
+from mutmut.runners.harness import PytestRunner
 from mutmut.stats import status_by_exit_code
 
 HERE = Path(__file__).resolve().parent
@@ -148,6 +149,17 @@ def delete_statement(node):
         yield cst.Pass()
 
 
+def run_tests(runner, *, mutant_name, tests, run=PytestRunner.run_tests):
+    """Run the mutated module's own tests first. They kill most mutants, which saves collecting all the others."""
+    if mutant_name:
+        module = mutant_name.split(".")[-2]
+        own = [test for test in tests if f"/test_{module}.py::" in test]
+        others = [test for test in tests if test not in own]
+        if own and others:
+            return run(runner, mutant_name=mutant_name, tests=own) or run(runner, mutant_name=mutant_name, tests=others)
+    return run(runner, mutant_name=mutant_name, tests=tests)
+
+
 def undecorate(source: str) -> str:
     """Apply decorators by assignment, since mutmut skips decorated functions. A cache would hide mutants: drop it."""
     lines = ["", *source.splitlines()]
@@ -207,6 +219,7 @@ def mutate(group: Group, paths: list[str], jobs: str) -> None:
     copy_sources(group, paths)
     file_mutation.create_mutations = partial(create_mutations, group)
     mutators.mutation_operators.append((cst.BaseSmallStatement, "statement", delete_statement))
+    PytestRunner.run_tests = run_tests
     os.chdir(SCRATCH)
     os.environ |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OPENBLAS_NUM_THREADS": "1"}
     # Property tests run only their `@example`s, so that no verdict depends on what Hypothesis draws.
