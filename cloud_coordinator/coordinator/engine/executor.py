@@ -68,7 +68,7 @@ class InstructionExecutor:
             case events.StoreCommit():
                 if self.machine.run.config.aggregation.minimum_owners > 1:
                     owners = {member.device: member.owner for member in instruction.proposal.members}
-                    self.fleet.update_owners(instruction.proposal.gateway, owners)
+                    self.fleet.update_owners(instruction.proposal.message.gateway, owners)
                 return [self.exchanges.commit(instruction, now)]
             case events.SendCommit(gateway):
                 self.responder.resend_commit(self._exchange(gateway))
