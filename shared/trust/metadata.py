@@ -128,7 +128,7 @@ class TrustSet:
         """Keep only the current metadata that is still valid under a newer root."""
         if self.bundle:
             try:
-                self._take_up(self.bundle, _decode(self.bundle))
+                self.load(self.bundle)
                 return
             except RemoteProtocolError:
                 pass

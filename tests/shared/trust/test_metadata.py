@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing.newer_data import with_limit
 from fleetfed_testing.trust_repository import DAY, NOW, Owners, key, keys
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -598,3 +599,19 @@ def test_timestamp_that_names_no_revocation_list_requires_none() -> None:
     trust.update(owners.bundle(timestamp=timestamp.to_bytes()), now=NOW)
     assert trust.trust is not None
     assert trust.trust.revocations == 0
+
+
+def test_bundle_of_a_newer_version_keeps_older_metadata_out_after_a_root_update() -> None:
+    owners = Owners()
+    new_root = owners.root_()
+    replayed = owners.bundle()
+    owners.next()
+    trust = TrustSet(owners.roots[0])
+    trust.load(with_limit(owners.bundle(roots=(owners.roots[0],))))
+    # The first attempt installs the new root, although the rest of it is rejected.
+    for _ in range(2):
+        with pytest.raises(RemoteProtocolError, match="bad_metadata"):
+            trust.update(replayed, now=NOW)
+    assert trust.root == new_root
+    assert trust.trust is not None
+    assert trust.trust.too_old == "TrustBundle.limit"
