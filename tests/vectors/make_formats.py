@@ -99,7 +99,9 @@ def describe() -> list[str]:
             elif isinstance(value, struct.Struct):
                 lines.add(f"layout {name}.{key}: {value.format}")
             elif isinstance(value, str) and not key.startswith("__") and "CREATE TABLE" in value:
-                lines.update(_sqlite_columns(path.parent.name, value))
+                # Several roles have a package `storage`, so its tables are named after the role.
+                owner = name.partition(".")[0] if path.parent.name == "storage" else path.parent.name
+                lines.update(_sqlite_columns(owner, value))
             elif type(value).__name__ == "Table" and hasattr(value, "columns"):
                 lines.update(
                     _column(
