@@ -156,7 +156,6 @@ def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) ->
 
 
 def test_join_names_a_mistyped_data_file_and_succeeds(hub: JoinedHub) -> None:
-    hub.runs_trials = True
     (device,) = hub.run(f"join {hub.invite()} --dir d --data exmples.npz")["services"]
     assert "exmples.npz" in device["warning"]
 
@@ -164,7 +163,6 @@ def test_join_names_a_mistyped_data_file_and_succeeds(hub: JoinedHub) -> None:
 def test_join_without_systemd_tries_the_runtime_unless_it_is_root(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hub.runs_trials = True
     Path("ai_edge_litert.py").write_text("open('imported', 'w'); raise ImportError('GLIBC_2.38 not found')")
     monkeypatch.setenv("PYTHONPATH", str(Path.cwd()), prepend=os.pathsep)
     is_root = not os.geteuid()

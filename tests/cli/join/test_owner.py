@@ -67,7 +67,6 @@ def test_a_symlink_does_not_lead_root_into_its_own_directory(hub: JoinedHub, the
 def test_root_runs_the_trial_as_the_directorys_owner_without_its_environment(
     hub: JoinedHub, theirs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hub.runs_trials = True
     # This stands in for Python, which may be installed where only root can read it.
     program = theirs / "python"
     program.write_text("""#!/bin/sh\necho '{"default": {"runtime": "'$(id -u)$SECRET'"}}'\n""")

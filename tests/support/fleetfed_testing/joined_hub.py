@@ -13,9 +13,6 @@ from typing import Any
 
 import pytest
 
-from fleetfed.cli.join import trial
-from fleetfed.cli.join.outcome import Outcome
-from fleetfed.cli.join.services import LocalService
 from fleetfed.cloud_coordinator.authority.enrollment.config import load
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
@@ -27,15 +24,10 @@ from fleetfed_testing.waiting import wait_until
 
 
 class JoinedHub:
-    """Runs commands in this process, with ``--json``.
-
-    Attributes:
-        runs_trials: Whether a device that joins runs its trial step, which starts Python and loads the runtime.
-    """
+    """Runs commands in this process, with ``--json``."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
         self._capsys = capsys
-        self.runs_trials = False
         self.run(f"init acme --hub 127.0.0.1 --model digits --port {free_port()} --broker-port {free_port()} --dir .")
         self.run("join hub.invitation --dir hub")
         self.enroller = Enroller(replace(load(Path("hub/enroller").absolute()), host="127.0.0.1"))
@@ -61,12 +53,6 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trust_exchange, "ControlClient", functools.partial(ControlClient, timeout=0.05))
     made = JoinedHub(capsys)
-    run_trial = trial.without_systemd
-
-    def run_trial_if_wanted(device: LocalService) -> Outcome:
-        return run_trial(device) if made.runs_trials else Outcome()
-
-    monkeypatch.setattr(trial, "without_systemd", run_trial_if_wanted)
     service = EnrollService(made.enroller, made.enroller.settings)
     with closing(made.enroller), closing(asyncio.new_event_loop()) as loop:
         thread = threading.Thread(target=loop.run_until_complete, args=[service.run()])
