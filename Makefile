@@ -117,32 +117,9 @@ test-slow: $(VENV)/.tracking | .brokers ## Run the slow tests: whole fleets, oth
 soak: $(VENV)/.dev ## Search the simulated fleet exhaustively for faults; takes hours
 	FLEETFED_SOAK=1 $(BIN)/python -m pytest $(PARALLEL) -m slow tests/simulation/test_random.py tests/simulation/test_every_step.py
 
-# They run one after another, because they would disturb each other's measurements.
-BENCHES := \
-	"capacity.scale --devices 10000 --mode masked --rounds 1 --site-brokers" \
-	"capacity.load --devices 200 --mode secure" \
-	"learning.unequal_data --times 10 --seeds 11" \
-	"reliability.month --days 3" \
-	"reliability.reconnect --devices 200" \
-	"reliability.wear --minutes 2" \
-	"security.secure_aggregation --devices 100" \
-	"traffic.idle --keepalive 3 --pings 21" \
-	"traffic.link_bytes --devices 5 --gateways 1 --rounds 8" \
-	"traffic.slow_link --kbits 64" \
-	"training.device_memory --rounds 2 --formats npz" \
-	"training.sensor_cost" \
-	"training.task_memory"
-
 .PHONY: bench
-bench: $(VENV)/.dev .venv-tf/.ready ## Check the limits of the benchmarks at a small size; needs Mosquitto and an idle machine
-	@failed=; \
-	for each in $(BENCHES); do \
-		echo "python -m bench.$$each"; \
-		$(BIN)/python -m bench.$$each || failed="$$failed $${each%% *}"; \
-	done; \
-	echo "python -m bench.training.frozen_base"; \
-	.venv-tf/bin/python -m bench.training.frozen_base || failed="$$failed training.frozen_base"; \
-	if [ -n "$$failed" ]; then echo "Failed:$$failed"; exit 1; fi
+bench: $(VENV)/.dev ## Check the limits of the benchmarks at a small size, on an idle machine; ARGS=scale selects some
+	$(BIN)/python -m bench.limits $(ARGS)
 
 $(VENV)/.mutants: $(VENV)/.dev
 	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[mutants]'

@@ -29,14 +29,16 @@ jobs:
   bench:
     name: Benchmark limits
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: sudo .ci/packages
-      - run: make bench
+      # The benchmark of timers needs this user's systemd.
+      - run: sudo loginctl enable-linger "$USER"
+      - run: XDG_RUNTIME_DIR="/run/user/$UID" make bench
 
   arm64:
     name: Native arm64

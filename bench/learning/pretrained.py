@@ -11,6 +11,7 @@ code. Both sides shuffle differently, so the control runs with two seeds. Bytes 
 
 from __future__ import annotations
 
+import argparse
 import copy
 import sys
 from pathlib import Path
@@ -109,10 +110,13 @@ def compare(name: str, model: Any, data: Any, *, examples: int, batch: int, roun
 
 def main() -> int:
     """Print a row for each task. Exit with 1 if FleetFed learns less than the control in any."""
-    parser = mnist.parser(__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("mnist", type=Path, nargs="?", help="MNIST as an .npz file; only the task head needs it")
     parser.add_argument("--tasks", nargs="+", choices=["lora", "head"], default=["lora", "head"])
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
+    if "head" in options.tasks and options.mnist is None:
+        parser.error("the task head needs the path of MNIST. Pass it, or use --tasks lora")
     columns = ("initial", "float32", "float32", "FleetFed", "base B", "file B", "update B", "patch B")
     print("task", *(f"{name:>10}" for name in columns))
     learned = True

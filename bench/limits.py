@@ -1,0 +1,126 @@
+"""Run every benchmark that has a limit at a small size, for `make bench`. Exit with 1 if one fails.
+
+They run one after another, because they would disturb each other's measurements. A benchmark is skipped if the
+machine lacks its datasets or a user's systemd. The table at the end says so.
+
+    python -m bench.limits
+    python -m bench.limits scale reliability    # by name or by directory
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from bench import ROOT
+
+FAILED: Final = "FAILED"
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """One run of a script.
+
+    Attributes:
+        module: The script's module, relative to `bench`.
+        options: The options that make it small.
+        environment: The Makefile's environment that runs it; empty for the current one.
+        datasets: Its first arguments, which are paths in the directory ``FLEETFED_DATASETS``.
+        needs_systemd: Whether it calls ``systemctl --user``.
+    """
+
+    module: str
+    options: str = ""
+    environment: str = ""
+    datasets: tuple[str, ...] = ()
+    needs_systemd: bool = False
+
+
+BENCHMARKS: Final = (
+    Benchmark("capacity.scale", "--devices 10000 --mode masked --rounds 1 --site-brokers"),
+    Benchmark("capacity.load", "--devices 200 --mode secure"),
+    Benchmark("learning.control", "non_iid regression --modes secure"),
+    Benchmark("learning.imported", "--parts build step", ".venv-tf", datasets=("mlperf-tiny", "cifar10-sample.npz")),
+    Benchmark("learning.pretrained", "--tasks lora --rounds 2", ".venv-torch"),
+    Benchmark("learning.sensors", "--fleet-only", datasets=(".",)),
+    Benchmark("learning.slow_device", "--rounds 4"),
+    Benchmark("learning.unequal_data", "--times 10 --seeds 11"),
+    Benchmark("reliability.crash"),
+    Benchmark("reliability.month", "--days 3"),
+    Benchmark("reliability.reconnect", "--devices 200"),
+    # With fewer rounds, caches that fill look like growth.
+    Benchmark("reliability.soak"),
+    Benchmark("reliability.standby", "--kills 3"),
+    Benchmark("reliability.timers", "--rounds 2", needs_systemd=True),
+    Benchmark("reliability.wear", "--minutes 2"),
+    Benchmark("security.secure_aggregation", "--devices 100"),
+    Benchmark("traffic.idle", "--keepalive 3 --pings 21"),
+    Benchmark("traffic.link_bytes", "--devices 5 --gateways 1 --rounds 8"),
+    Benchmark("traffic.slow_link", "--kbits 64"),
+    Benchmark("training.device_memory", "--rounds 2 --formats npz"),
+    Benchmark("training.frozen_base", environment=".venv-tf"),
+    Benchmark("training.models", "lenet5 --again", ".venv-tf"),
+    Benchmark("training.sensor_cost"),
+    Benchmark("training.task_memory"),
+)
+
+
+def has_user_systemd() -> bool:
+    runtime = os.environ.get("XDG_RUNTIME_DIR")
+    return runtime is not None and Path(runtime, "systemd").is_dir()
+
+
+def run(benchmark: Benchmark) -> str:
+    """Run a benchmark, and return its outcome for the table."""
+    datasets = os.environ.get("FLEETFED_DATASETS", "")
+    if benchmark.datasets and not datasets:
+        return "skipped: FLEETFED_DATASETS is not set"
+    if benchmark.needs_systemd and not has_user_systemd():
+        return "skipped: this user has no systemd"
+
+    python = sys.executable
+    if benchmark.environment:
+        if subprocess.call(["make", "--silent", f"{benchmark.environment}/.ready"], cwd=ROOT):
+            return FAILED
+        python = f"{benchmark.environment}/bin/python"
+
+    paths = [str(Path(datasets, name).absolute()) for name in benchmark.datasets]
+    command = [python, "-m", f"bench.{benchmark.module}", *paths, *benchmark.options.split()]
+    print("\n$", *command, flush=True)
+    if subprocess.call(command, cwd=ROOT):
+        return FAILED
+    return "passed"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help="run only these scripts or directories")
+    selected = []
+    for name in parser.parse_args().names:
+        found = [each for each in BENCHMARKS if name in (each.module, *each.module.split("."))]
+        if not found:
+            known = ", ".join(each.module for each in BENCHMARKS)
+            parser.error(f"no benchmark with a limit is called {name}. Choose from {known}")
+        selected += found
+
+    table = [f"\n{'benchmark':<30}{'seconds':>8}  outcome"]
+    failed = []
+    for benchmark in selected or BENCHMARKS:
+        began = time.monotonic()
+        outcome = run(benchmark)
+        table.append(f"{benchmark.module:<30}{time.monotonic() - began:8.0f}  {outcome}")
+        if outcome == FAILED:
+            failed.append(benchmark.module)
+    print(*table, sep="\n", flush=True)
+    if failed:
+        sys.exit(f'To repeat the failures, run `make bench ARGS="{" ".join(failed)}"` on an idle machine.')
+
+
+if __name__ == "__main__":
+    main()
