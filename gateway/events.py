@@ -365,6 +365,7 @@ class StoreRound:
 
     Attributes:
         devices, gateways: members that the round waits for when it opens.
+        level: this gateway's height in the tree.
         quarantined: devices on the plan's quarantine list.
     """
 
@@ -374,6 +375,7 @@ class StoreRound:
     sizes: tuple[int, ...]
     devices: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
+    level: int = 0
     quarantined: frozenset[str] = frozenset()
 
 
@@ -407,9 +409,14 @@ class StoreChildReveal:
 
 @dataclass(frozen=True, slots=True)
 class StoreProposal:
-    """Store this gateway's proposal."""
+    """Store this gateway's proposal, and delete the updates that it leaves out, in one transaction.
+
+    Attributes:
+        withdrawn: those updates, each with the reason.
+    """
 
     raw: bytes
+    withdrawn: dict[MessageId, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,10 +495,9 @@ class MakeProposal:
 
 @dataclass(frozen=True, slots=True)
 class DropUpdates:
-    """Subtract stored updates from the sum; with a ``reason``, also delete them from the journal."""
+    """Subtract stored updates from the sum."""
 
     message_ids: tuple[MessageId, ...]
-    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -318,13 +318,13 @@ class InstructionExecutor:
                 self.count(f"{message.WHAT} of {message.member}", reason, detail)
                 self.send_receipt(message.KIND, message.member, message.message_id, message.header, reason, detail)
             # This gateway proposes.
-            case ev.DropUpdates(ids, reason):
-                self._drop(ids, reason)
+            case ev.DropUpdates(ids):
+                self._with_sum(lambda total: total.drop(self._journal.updates(ids)), updates=len(ids))
             case ev.MakeProposal():
-                # The headers of all updates are read from the journal, so they must be on disk.
-                writer.send(lambda: self._make_proposal(instruction))
-            case ev.StoreProposal(raw):
-                writer.store(rows.fact_rows("proposal", raw))
+                # It reads the headers from the journal. Storing it deletes the bodies that `DropUpdates` subtracts.
+                self._after_queued_work(lambda: self._make_proposal(instruction))
+            case ev.StoreProposal():
+                writer.store(rows.proposal_rows(instruction))
             case ev.SendProposal():
                 self._send_up("proposal", Verb.PROPOSE)
             case ev.ResumeUpload(start):
@@ -435,18 +435,9 @@ class InstructionExecutor:
         self._store_with_receipt(reveal, lambda receipt: rows.child_reveal_rows(reveal, receipt))
         self._with_sum(lambda total: total.merge(reveal.partial), reads_journal=False)
 
-    def _drop(self, ids: tuple[MessageId, ...], reason: str) -> None:
-        def dropped(_: None) -> None:
-            if reason:
-                self._writer.store(rows.drop_rows(ids, reason))
-
-        self._with_sum(lambda total: total.drop(self._journal.updates(ids)), dropped)
-
     def _make_proposal(self, order: ev.MakeProposal) -> None:
         rnd = self._machine.round
-        if rnd is None or self._sum is None or rnd.record.hash != order.plan:
-            # The round has ended in the meantime.
-            return
+        assert rnd is not None
         record, stored = rnd.record, self._journal.headers()
         own = sorted(update.message_id for update in record.accepted.values())
         below = [decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())]
@@ -512,6 +503,10 @@ class InstructionExecutor:
     def _finish_reveal(self, commit: ev.CommitArrived, message_id: MessageId, raw: bytes) -> None:
         self._sum = None
         self.handle(ev.RevealMade(plan=commit.plan, commit=commit.header, message_id=message_id, raw=raw))
+
+    def _after_queued_work(self, then: Callable[[], None]) -> None:
+        """Call ``then`` once the journal and the sum are up to date, unless the round ends first."""
+        self._with_sum(lambda _: None, lambda _: then(), updates=0)
 
     def _with_sum(
         self,

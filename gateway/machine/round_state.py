@@ -16,7 +16,6 @@ after a crash they are read from the journal (`SavedRound`), never made again.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, assert_never
@@ -95,7 +94,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         devices, gateways: the record of each invited member.
         rules: what differs between plain and secure rounds.
         comparison: the outliers among plain updates; set as the round closes.
-        rejected: counts by reason the answers that `handle` has rejected or withdrawn, not those that `admit` rejects.
 
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
@@ -129,7 +127,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.rules = rules_of(record.plan, ring)
         self.context = context
         self.comparison = SiteComparison()
-        self.rejected: Counter[str] = Counter()
 
         if attendance is None:
             attendance = {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
@@ -307,7 +304,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _reject_device(
         self, event: ev.UpdateArrived | ev.DeclineArrived, reason: RejectReason, detail: str = ""
     ) -> ev.Reject:
-        self.rejected[reason] += 1
         self.devices.record_rejection(event.member, reason)
         return ev.Reject(event, reason, detail)
 
@@ -363,7 +359,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         drop += self._withdraw(set(self.comparison.outliers), RejectReason.OUTLIER)
 
         self.state = RoundState.PROPOSED
-        declined, rejected = record.tallies(self.rejected)
+        declined, rejected = record.tallies(report.rejections(record, self.devices))
         return [*drop, ev.MakeProposal(plan=record.hash, declined=declined, rejected=rejected)]
 
     def _progress(self) -> SiteProgress:
@@ -393,14 +389,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._message_ids.remove(update.message_id)
             self._bytes -= update.size
             self.devices.record_rejection(name, reason)
-            self.rejected[reason] += 1
             withdrawn.append(update.message_id)
-        return [ev.DropUpdates(tuple(withdrawn), str(reason))]
+        return [ev.DropUpdates(tuple(withdrawn))]
 
     def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
         assert self.state is RoundState.PROPOSED, "only a fixed set of updates is proposed"
         self.record.proposal = SentMessage(event.message_id, event.header)
-        return [ev.StoreProposal(event.raw), *self._send(ev.SendProposal(), now)]
+        return [ev.StoreProposal(event.raw, self.record.void), *self._send(ev.SendProposal(), now)]
 
     # --- From proposed to committed ----------------------------------------------------------------------------------
 
@@ -498,7 +493,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         commit, aborted = self.record.commit, self.record.aborted
         if self.state in (RoundState.REVEALED, RoundState.CLOSED) or commit is None or event.commit != commit.header:
             return []
-        self.record.reveal = SentMessage(event.message_id, commit.header)
+        self.record.reveal = event.message_id
         self.state = RoundState.REVEALED
         self._retry.reset_backoff()
         store = ev.StoreRejection(commit.raw, aborted, event.raw) if aborted else ev.StoreReveal(event.raw)
@@ -518,10 +513,16 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return self._send(ev.SendProposal(), now)
         return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
 
+    def _unanswered(self) -> MessageId | None:
+        """Return the message that the tier above has yet to answer."""
+        if self.state is RoundState.PROPOSED and self.record.proposal is not None:
+            return self.record.proposal.message_id
+        if self.state is RoundState.REVEALED:
+            return self.record.reveal
+        return None
+
     def _take_receipt(self, event: ev.UpstreamReceiptArrived, now: int) -> list[ev.Instruction]:
-        waiting = {RoundState.PROPOSED: self.record.proposal, RoundState.REVEALED: self.record.reveal}
-        sent = waiting.get(self.state)
-        if sent is None or sent.message_id != event.message_id or event.reason is RejectReason.OVERLOADED:
+        if event.message_id != self._unanswered() or event.reason is RejectReason.OVERLOADED:
             return []
         if event.reason is RejectReason.INCOMPLETE:
             return [ev.ResumeUpload(event.held)]

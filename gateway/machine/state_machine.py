@@ -72,7 +72,7 @@ class PreviousRound:
     """The last round that is over. After a restart, only its number and its hash are known.
 
     Attributes:
-        round: its number; 0 for none.
+        round: its number; 0 for none. After a restart during a round, it is the number of that round.
         hash: the hash of its plan.
         mode: its mode, for the status.
         aborted: why this gateway aborted the round; empty if it did not.
@@ -385,6 +385,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             sizes=sizes,
             devices=tuple(sorted(rnd.devices.expected())),
             gateways=tuple(sorted(rnd.gateways.expected())),
+            level=rnd.context.level,
             quarantined=pending.quarantined,
         )
         early, self._early_commit = self._early_commit, None
@@ -443,12 +444,12 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         level = self.members.level
         if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
-            # Their depth is unknown, but only the coordinator is above a direct gateway, so it can assume the most.
+            # The tree may have grown since the round opened. A direct gateway can assume the most, as none is above it.
             level = max(1, record.plan.tiers - 1) if self.context.direct else 1
         self.round = RoundMachine(
             record,
             ring,
-            replace(self.context, level=level),
+            replace(self.context, level=max(level, record.level)),
             devices=self.members.present(MemberKind.DEVICE),
             gateways=self.members.present(MemberKind.GATEWAY),
             delayed=self.members.delayed(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -40,6 +41,15 @@ def _outcome_of_update(record: SavedRound, update: AcceptedUpdate) -> tuple[Devi
     if commit is None or update.message_id in commit.members:
         return DeviceOutcome.ACCEPTED, ""
     return DeviceOutcome.LEFT_OUT, commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
+
+
+def rejections(record: SavedRound, devices: Participants) -> Counter[str]:
+    """Count the devices whose outcome is a rejection, by reason. Each counts once, however much it has sent."""
+    counts: Counter[str] = Counter()
+    for name, device in devices.items():
+        if device.rejection and name not in record.accepted and name not in record.declined:
+            counts[device.rejection] += 1
+    return counts
 
 
 def late_starts(record: SavedRound, devices: Participants, *, opened: int) -> dict[str, int]:

@@ -78,6 +78,7 @@ class SavedRound:
         quarantined: devices on the plan's quarantine list.
         devices, gateways: members that the round waited for when it opened. After a power cut, the site's broker may
             have lost their presence, and they may start later than the gateway.
+        level: the gateway's height in the tree when the round opened.
         void: accepted updates that were withdrawn before the proposal, and why.
         aborted: why the gateway rejected the commit, and aborted the round; empty if it did not.
         done: whether the tier above needs nothing more, or the gateway has given up on it.
@@ -88,13 +89,14 @@ class SavedRound:
     quarantined: frozenset[str] = frozenset()
     devices: frozenset[str] = frozenset()
     gateways: frozenset[str] = frozenset()
+    level: int = 0
     accepted: dict[str, AcceptedUpdate] = field(default_factory=dict)
     declined: dict[str, str] = field(default_factory=dict)
     void: dict[MessageId, str] = field(default_factory=dict)
     children: dict[str, ChildContribution] = field(default_factory=dict)
     proposal: SentMessage | None = None
     commit: ev.CommitArrived | None = None
-    reveal: SentMessage | None = None
+    reveal: MessageId | None = None
     aborted: str = ""
     done: bool = False
 

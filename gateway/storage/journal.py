@@ -82,6 +82,7 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, ("plan_hash", event.hash)),
         (_FACT, ("sizes", json.dumps(event.sizes).encode())),
         (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
+        (_FACT, ("level", str(event.level).encode())),
         (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, (_COUNTED + parse_header(split_fraction(event.raw)[0]).fields.sender.hex(), str(event.round).encode())),
         *([("INSERT INTO secrets (value) VALUES (?)", (secrets,))] if secrets else []),
@@ -118,6 +119,15 @@ def fact_rows(name: str, value: bytes) -> Rows:
     return [(_FACT, (name, value))]
 
 
+def proposal_rows(event: ev.StoreProposal) -> Rows:
+    """Return rows for this gateway's proposal; they replace each withdrawn update with the reason."""
+    statements = fact_rows("proposal", event.raw)
+    for message_id, reason in event.withdrawn.items():
+        statements.append(("DELETE FROM updates WHERE message_id = ?", (message_id,)))
+        statements += fact_rows(_VOID + message_id.hex(), reason.encode())
+    return statements
+
+
 def reveal_rows(raw: bytes) -> Rows:
     """Return rows for this gateway's reveal; they delete bodies and secrets."""
     return [*fact_rows("reveal", raw), *_erase()]
@@ -134,18 +144,6 @@ def rejection_rows(rejection: ev.StoreRejection) -> Rows:
         *fact_rows("commit", rejection.commit),
         *fact_rows("aborted", rejection.reason.encode()),
         *reveal_rows(rejection.raw),
-    ]
-
-
-def drop_rows(message_ids: Iterable[MessageId], reason: str) -> Rows:
-    """Return rows that delete withdrawn updates and store the reason."""
-    return [
-        row
-        for message_id in message_ids
-        for row in (
-            ("DELETE FROM updates WHERE message_id = ?", (message_id,)),
-            (_FACT, (_VOID + message_id.hex(), reason.encode())),
-        )
     ]
 
 
@@ -326,6 +324,7 @@ class Journal:
             quarantined=quarantined_by(plan, facts.get("quarantine", b"")),
             devices=frozenset(devices),
             gateways=frozenset(gateways),
+            level=int(facts.get("level", b"0")),
         )
         query = "SELECT device, message_id, hash, serial, length(header) + length(body), owner FROM updates"
         for device, message_id, hash_, serial, size, owner in self._reader.execute(query):
@@ -348,7 +347,7 @@ class Journal:
         if "commit" in facts:
             record.commit = commit_event(facts["commit"], decode_message(Commit, facts["commit"])[0])
         if "reveal" in facts:
-            record.reveal = _sent(facts["reveal"])
+            record.reveal = parse_header(facts["reveal"]).fields.message_id
         record.aborted = facts.get("aborted", b"").decode()
         record.done = "answered" in facts
         return record

@@ -80,7 +80,7 @@ class Disk:
                     self.perform(machine, machine.handle(made, T0))
                 case ev.StoreReveal():
                     assert stored.commit is not None
-                    stored.reveal = SentMessage(name_of("reveal"), stored.commit.header)
+                    stored.reveal = name_of("reveal")
                 case ev.StoreDone():
                     stored.done = True
                 case ev.MakeRejection(commit=rejected):

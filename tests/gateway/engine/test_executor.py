@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,21 @@ from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import eventually
 
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.engine import executor
+from fleetfed.gateway.members.site import Members
+from fleetfed.gateway.round.closing import site_deadline
 from fleetfed.gateway.round.results import SiteResults
 from fleetfed.gateway.round.retry import RETRY
 from fleetfed.gateway.round.saved_round import RoundState
+from fleetfed.gateway.storage.journal import Rows
 from fleetfed.shared.aggregate.accumulator import Accumulator, decode_words, encode_words
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import MemberState, Reveal
-from fleetfed.shared.wire.topics import MemberKind, Verb
+from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 DEVICES = ("d-0", "d-1", "d-2")
 
@@ -236,9 +244,6 @@ async def test_child_reveal_with_a_mismatched_count_word_is_rejected(gateway: Ga
 
 
 async def test_update_of_a_revoked_device_is_removed_before_the_proposal(gateway: GatewayHarness) -> None:
-    from fleetfed.shared.trust.certificates import Role
-    from fleetfed.shared.wire.topics import Broadcast
-
     fleet = gateway.fleet
     gateway.present(*DEVICES)
     plan, hash = gateway.open_round()
@@ -358,3 +363,57 @@ async def test_finished_round_leaves_only_its_results_in_the_journal(gateway: Ga
     }
     assert counts == {"updates": 0, "declines": 0, "children": 0}
     assert SiteResults(gateway.journal.load().results).was_accepted(hash, message.id)
+
+
+async def test_withdrawal_and_proposal_reach_the_disk_together(
+    gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet = gateway.fleet
+    gateway.present(*DEVICES)
+    plan, hash = gateway.open_round()
+    for name in DEVICES[:2]:
+        gateway.update(name, fleet.update(name, plan, hash))
+    await gateway.quiet()
+    serial = fleet.identity("d-0", Role.DEVICE, "north").certificate.serial
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.REVOKED), fleet.revocations(2, (serial,)))
+
+    write = gateway.journal.write
+    on_disk = []
+
+    def write_and_read(batch: Rows) -> None:
+        write(batch)
+        record = gateway.journal.load().record
+        assert record is not None
+        on_disk.append((record.state(), list(record.accepted), list(record.void.values())))
+
+    monkeypatch.setattr(gateway.journal, "write", write_and_read)
+    # As with a large model, the subtraction runs in the worker's thread.
+    monkeypatch.setattr(executor, "SMALL", 0)
+    gateway.timer(plan.deadline - fleet.now)
+    await gateway.quiet()
+    assert on_disk == [(RoundState.PROPOSED, ["d-1"], ["revoked"])]
+
+
+async def test_proposal_counts_each_device_once_whose_updates_were_all_rejected(gateway: GatewayHarness) -> None:
+    fleet = gateway.fleet
+    gateway.present(*DEVICES)
+    plan, hash = gateway.open_round()
+    for name in ("d-0", "d-0", "d-1"):
+        gateway.update(name, fleet.update(name, plan, digest(b"another plan")))
+    gateway.update("d-1", fleet.update("d-1", plan, hash))
+    await gateway.quiet()
+    gateway.timer(plan.deadline - fleet.now)
+    await gateway.quiet()
+    assert gateway.proposals()[0][1].rejected == {"wrong_plan": 1}
+
+
+async def test_middle_gateway_keeps_its_deadline_after_a_restart(fleet: SignedFleet, tmp_path: Path) -> None:
+    gateway = GatewayHarness(fleet, tmp_path, upstream="region")
+    await gateway.start()
+    gateway.present("below", kind=MemberKind.GATEWAY)
+    count = Members().device_count("south", model_version=1, round=0, answered=0, expected=0)
+    gateway.executor.handle(ev.DeviceCountArrived(member="below", device_count=replace(count, level=1)))
+    plan, _ = gateway.open_round(tiers=4)
+    await restart(gateway)
+    assert gateway.round().deadline == site_deadline(plan, 2)
+    await gateway.close()

@@ -332,8 +332,9 @@ def test_updates_of_devices_revoked_meanwhile_are_not_proposed(make: Make) -> No
     machine.handle(ev.RevocationsChanged(serials=frozenset({update("a").serial})), T0)
     instructions = machine.handle(update("c"), T0)
     assert kinds(instructions) == ["StoreUpdate", "DropUpdates", "MakeProposal"]
-    assert instructions[1] == ev.DropUpdates(message_ids=(name_of("a/0"),), reason="revoked")
+    assert instructions[1] == ev.DropUpdates(message_ids=(name_of("a/0"),))
     assert only(ev.MakeProposal, instructions).rejected == {"revoked": 1}
+    assert only(ev.StoreProposal, machine.handle(MADE, T0)).withdrawn == {name_of("a/0"): "revoked"}
     assert list(machine.record.own_part()) == sorted([name_of("b/0"), name_of("c/0")])
 
 
@@ -388,7 +389,6 @@ def test_outliers_are_withdrawn_as_the_round_closes_and_keep_their_reason(make: 
     with mock.patch.object(type(machine.rules), "compare", return_value=SiteComparison(outliers={"a": 50, "b": 60})):
         proposed(machine, "a", "b", "c")
     assert list(machine.record.accepted) == ["c"]
-    assert machine.rejected == {"outlier": 2}
     assert machine.record.void[update("a").message_id] == machine.devices.get("a").rejection == "outlier"
 
 

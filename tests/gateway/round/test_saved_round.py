@@ -25,7 +25,7 @@ def test_round_state_is_derived_from_the_saved_fields() -> None:
     assert record.state() is RoundState.PROPOSED
     record.commit = FINAL
     assert record.state() is RoundState.COMMITTED
-    record.reveal = SentMessage(name_of("reveal"), Digest(b""))
+    record.reveal = name_of("reveal")
     assert record.state() is RoundState.REVEALED
     record.done = True
     assert record.state() is RoundState.CLOSED
