@@ -156,7 +156,10 @@ class Targets:
             parts = {}
             for output in self.outputs:
                 own = Targets(self.card, output)
-                parts[output.name] = own.fit(part_of(y, output.name), examples, f"{where}: {output.name}")
+                try:
+                    parts[output.name] = own.fit(part_of(y, output.name), examples, f"{where}: {output.name}")
+                finally:
+                    self.of_new_classes += own.of_new_classes
             return join(parts)
         if y.dtype == object and any(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.

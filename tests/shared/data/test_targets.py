@@ -112,3 +112,12 @@ def test_invalid_regression_target_is_reported_with_line_and_column(tmp_path: Pa
     (tmp_path / "d.csv").write_text("a,b,label\n1,2,3.5\n")
     with pytest.raises(DataError, match=r"no column 'price' \(found 'a', 'b', 'label'\); set `label`"):
         load(DataConfig(path=tmp_path / "d.csv", label=("label", "price")), card(Task.REGRESSION, (2,)))
+
+
+def test_labels_of_new_classes_are_counted_with_several_outputs() -> None:
+    animal = replace(card(Task.CLASSIFICATION, (2,), 2, ("cat", "dog")).output, name="animal")
+    targets = Targets(replace(NUMBER, outputs=(animal, replace(NUMBER.output, name="age"))))
+    labels = np.array([("cat", 1), ("fish", 2), ("fish", 3)], dtype=[("animal", "U4"), ("age", "f4")])
+    with pytest.raises(DataError, match="'fish' is not one of"):
+        targets.fit(labels, 3, "pets")
+    assert targets.of_new_classes == 2
