@@ -13,7 +13,7 @@ Rules (docs/reference/protocol.md, Gateway):
   rounds are kept (`results`), since their devices may have been offline.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
   void: an attacker with the stolen key may have used up all round numbers.
-- The device count is sent when it changes, but not more often than `DEVICE_COUNT_EVERY`.
+- The device count is sent when it changes, but not too often (`members.device_count`).
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import ClassVar, Final, assert_never
+from typing import ClassVar, assert_never
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
+from fleetfed.gateway.members.device_count import DeviceCountTimer
 from fleetfed.gateway.members.device_list import DeviceListing
 from fleetfed.gateway.members.roll_call import RollCall
+from fleetfed.gateway.members.selection import plan_for_site
 from fleetfed.gateway.members.site import Members
 from fleetfed.gateway.round.results import SiteResults
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
@@ -37,23 +39,10 @@ from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, SignedHeader
-from fleetfed.shared.wire.messages import DeviceCount, MemberState, Plan, Presence, Training
+from fleetfed.shared.wire.messages import MemberState, Plan, Presence, Training
 from fleetfed.shared.wire.results import Results
-from fleetfed.shared.wire.selection import (
-    fraction_with_room,
-    inviting,
-    narrow,
-    site_fraction,
-    split_fraction,
-    with_fraction,
-)
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
-
-DEVICE_COUNT_SOON: Final = 100
-"""Milliseconds after a change until the device count is sent, so that many changes share one."""
-DEVICE_COUNT_EVERY: Final = 1_000
-"""Milliseconds between two device counts."""
 
 
 class GatewayState(StrEnum):
@@ -136,9 +125,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._revocations = ev.RevocationsChanged(serials=frozenset())
         self._connected = False
         self._task: tuple[Training | None, int] | None = None
-        self._device_count: DeviceCount | None = None
-        self._device_count_due: int | None = None
-        self._device_count_sent = 0
+        self._count_timer = DeviceCountTimer()
         self.listing = DeviceListing(site, self.members)
 
     def restore(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
@@ -193,7 +180,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     def next_deadline(self) -> int | None:
         """Return the earliest deadline of the round, the device count and the device list, in unix milliseconds."""
         # Without a connection a device count cannot be sent, and would stay due forever.
-        reports = [self._device_count_due, self.listing.next_deadline()] if self._connected else []
+        reports = [self._count_timer.due, self.listing.next_deadline()] if self._connected else []
         times = [self.round.next_deadline() if self.round else None, self._roll_call.due, *reports]
         if self._pending is not None and self._undecided:
             times.append(min(self.context.settled, self._pending.plan.expires))
@@ -225,7 +212,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 return self._take_plan(event, now)
             case ev.ModelServed():
                 self.served = event
-                self._schedule_device_count(now)
+                self._count_timer.schedule(now)
                 return self._open_if_served(now)
             case ev.RoundEndArrived():
                 return self._take_round_end(event, now)
@@ -262,12 +249,11 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.UpstreamConnected():
                 self._connected = True
                 # The broker may have lost the retained device count.
-                self._device_count, self._device_count_due = None, now + DEVICE_COUNT_SOON
+                self._count_timer.repeat(now)
                 self.listing.schedule(now)
                 return self._to_round(event, now)
             case ev.UpstreamLost():
                 self._connected = False
-                self._device_count_due = None
                 return self._to_round(event, now)
             case TimerFired():
                 return [
@@ -292,7 +278,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         before = self.round.answered, self.round.state
         instructions = self.round.handle(event, now)
         if (self.round.answered, self.round.state) != before:
-            self._schedule_device_count(now)
+            self._count_timer.schedule(now)
         if self.round.state is not RoundState.OPEN:
             instructions += self._announce_close(self.round, event, is_new=was_open)
         return instructions
@@ -359,7 +345,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if pending is None or version < pending.plan.model_version:
             return []
         self._reset_attendance(pending.plan)
-        pending = self._select(pending, now)
+        pending = plan_for_site(pending, self.site, self.members, now)
         plan = pending.plan
         if not plan.eligibility.fraction and now < min(self.context.settled, plan.expires):
             self._undecided = True
@@ -377,7 +363,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             self.state = GatewayState.IDLE
             return [ev.CountRejection(f"plan {plan.round}", error.reason, error.detail)]
         self._published = pending.raw
-        self._schedule_device_count(now)
+        self._count_timer.schedule(now)
         store = ev.StoreRound(
             round=plan.round,
             hash=pending.hash,
@@ -405,30 +391,6 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             for name in devices
             if name in record.quarantined and self.members.state(MemberKind.DEVICE, name) is MemberState.READY
         ]
-
-    def _select(self, event: ev.UpstreamPlanArrived, now: int) -> ev.UpstreamPlanArrived:
-        """Return the plan for this site. It selects no more devices than one sum holds, and no fewer than it needs."""
-        devices, below = self.members.candidates(event.plan.eligibility.labels)
-        devices = [name for name in devices if name not in event.quarantined]
-        room = fraction_with_room(event.plan, event.hash, devices=devices, others=below)
-        plan = narrow(event.plan, room)
-        ready: dict[str, str] = {}
-        others: dict[str, str] = {}
-        for name, each in self.members.available(plan, now).items():
-            if name in event.quarantined:
-                continue
-            owner = name if each.owner is None else each.owner
-            if each.state is MemberState.READY:
-                ready[name] = owner
-            else:
-                others[name] = owner
-        # A site with more devices than the sum can hold already has its cohort.
-        crowded = plan is not event.plan and not below
-        own = room if crowded else site_fraction(plan, event.hash, self.site, ready=ready, others=others)
-        signed, above, _ = split_fraction(event.raw)
-        subtree = above if plan is event.plan else room
-        raw = signed if (subtree, own) == (1, room) else with_fraction(signed, subtree, own)
-        return replace(event, plan=inviting(plan, own), raw=raw)
 
     def _reset_attendance(self, plan: Plan) -> None:
         # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,
@@ -513,7 +475,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         over = self._end(now)
         self._remember_round(event.signer, event.round)
         self._published = event.raw
-        self._schedule_device_count(now)
+        self._count_timer.schedule(now)
         return [*over, ev.RelayPlan(event.raw)]
 
     def _remember_round(self, signer: bytes, round: int) -> None:
@@ -531,7 +493,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             # Round numbers only grow, so an open round has the highest and belongs to a removed coordinator.
             out = [*self._end(now), ev.RelayPlan(b"")]
             self._published = b""
-            self._schedule_device_count(now)
+            self._count_timer.schedule(now)
             self.last_round = floor
             if self.previous.round > floor:
                 self.previous = PreviousRound()
@@ -548,7 +510,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 return []
             case ev.DeviceCountArrived(member=gateway, device_count=device_count):
                 if self.members.take_device_count(gateway, device_count, now=now):
-                    self._schedule_device_count(now)
+                    self._count_timer.schedule(now)
                 return []
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
                 news = self.members.take_presence(kind, member, presence, now=now)
@@ -562,7 +524,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 if not news and state is not None:
                     return told
                 if news:
-                    self._schedule_device_count(now)
+                    self._count_timer.schedule(now)
                     self.listing.schedule(now)
                 transfer = presence.transfer if presence else ""
                 changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
@@ -590,13 +552,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             self.listing.take_outcomes(self.round.record.plan, answered, now)
         return [ev.PublishDevices(self.listing.make(now))]
 
-    def _schedule_device_count(self, now: int) -> None:
-        # The clock may have been set back since the last device count.
-        due = max(now + DEVICE_COUNT_SOON, min(now, self._device_count_sent) + DEVICE_COUNT_EVERY)
-        self._device_count_due = due if self._device_count_due is None else min(due, self._device_count_due)
-
     def _send_device_count(self, now: int) -> list[ev.Instruction]:
-        if self._device_count_due is None or now < self._device_count_due or not self._connected:
+        due = self._count_timer.due
+        if due is None or now < due or not self._connected:
             return []
         rnd = self.round
         device_count = self.members.device_count(
@@ -608,10 +566,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             awaited=rnd.awaited if rnd else (),
             until=rnd.deadline if rnd else 0,
         )
-        self._device_count_due = None
-        if device_count == self._device_count:
+        if not self._count_timer.take(device_count, now):
             return []
-        self._device_count, self._device_count_sent = device_count, now
         return [ev.PublishDeviceCount(device_count)]
 
     def _tell_revoked(self, device: str, presence: Presence) -> list[ev.Instruction]:
@@ -629,7 +585,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         for name, device in self.members.devices():
             out += self._tell_revoked(name, device.presence)
         for kind, member in self.members.revoke(event.serials):
-            self._schedule_device_count(now)
+            self._count_timer.schedule(now)
             self.listing.schedule(now)
             out += self._to_round(ev.MemberChanged(kind=kind, member=member, state=None), now)
         return out

@@ -26,7 +26,8 @@ from fleetfed.gateway.machine.round_state import (
     GatewayContext,
     RoundMachine,
 )
-from fleetfed.gateway.machine.state_machine import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON, GatewayMachine, GatewayState
+from fleetfed.gateway.machine.state_machine import GatewayMachine, GatewayState
+from fleetfed.gateway.members.device_count import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON
 from fleetfed.gateway.members.roll_call import ROLL_CALL
 from fleetfed.gateway.round.closing import site_deadline
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound

@@ -1,0 +1,47 @@
+"""Decide when to send the site's device count upstream: after a change, but not too often. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fleetfed.shared.wire.messages import DeviceCount
+
+DEVICE_COUNT_SOON: Final = 100
+"""Milliseconds after a change until the device count is sent, so that many changes share one."""
+DEVICE_COUNT_EVERY: Final = 1_000
+"""Milliseconds between two device counts."""
+
+
+class DeviceCountTimer:
+    """Remembers the last device count that was sent.
+
+    Attributes:
+        due: when to count again, in unix milliseconds; None if nothing has changed.
+    """
+
+    def __init__(self) -> None:
+        self.due: int | None = None
+        self._sent: DeviceCount | None = None
+        self._sent_at = 0
+
+    def schedule(self, now: int) -> None:
+        """Note that the count may have changed."""
+        # The clock may have been set back since the last device count.
+        sent_at = min(now, self._sent_at)
+        due = max(now + DEVICE_COUNT_SOON, sent_at + DEVICE_COUNT_EVERY)
+        if self.due is None or due < self.due:
+            self.due = due
+
+    def repeat(self, now: int) -> None:
+        """Send the count soon, even if it has not changed."""
+        self._sent = None
+        self.due = now + DEVICE_COUNT_SOON
+
+    def take(self, count: DeviceCount, now: int) -> bool:
+        """Record the count that was due, and return whether to send it."""
+        self.due = None
+        if count == self._sent:
+            return False
+        self._sent = count
+        self._sent_at = now
+        return True

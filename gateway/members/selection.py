@@ -1,0 +1,50 @@
+"""Decide which of a site's devices a round invites. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from fleetfed.gateway import events as ev
+from fleetfed.gateway.members.site import Members
+from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.selection import (
+    fraction_with_room,
+    inviting,
+    narrow,
+    site_fraction,
+    split_fraction,
+    with_fraction,
+)
+
+
+def plan_for_site(event: ev.UpstreamPlanArrived, site: str, members: Members, now: int) -> ev.UpstreamPlanArrived:
+    """Return the plan for a site. It selects no more devices than one sum holds, and no fewer than the sum needs."""
+    devices, below = members.candidates(event.plan.eligibility.labels)
+    devices = [name for name in devices if name not in event.quarantined]
+    room = fraction_with_room(event.plan, event.hash, devices=devices, others=below)
+    plan = narrow(event.plan, room)
+    is_narrowed = plan is not event.plan
+
+    ready: dict[str, str] = {}
+    others: dict[str, str] = {}
+    for name, each in members.available(plan, now).items():
+        if name in event.quarantined:
+            continue
+        owner = name if each.owner is None else each.owner
+        if each.state is MemberState.READY:
+            ready[name] = owner
+        else:
+            others[name] = owner
+
+    if is_narrowed and not below:
+        # A site with more devices than the sum can hold already has its cohort.
+        own_fraction = room
+    else:
+        own_fraction = site_fraction(plan, event.hash, site, ready=ready, others=others)
+
+    raw, subtree_fraction, _ = split_fraction(event.raw)
+    if is_narrowed:
+        subtree_fraction = room
+    if subtree_fraction != 1 or own_fraction != room:
+        raw = with_fraction(raw, subtree_fraction, own_fraction)
+    return replace(event, plan=inviting(plan, own_fraction), raw=raw)
