@@ -226,6 +226,7 @@ def status(config_path: Path, healthy: bool, as_json: bool) -> int:
     from fleetfed.shared.system import console, health
     from fleetfed.shared.system.files import reject_root
 
+    reject_root(config_path.absolute().parent, f"use the settings in {config_path}")
     path = CoordinatorConfig.load(config_path).state / "status.json"
     reject_root(path.parent, f"read the status in {path.parent}")
     if healthy:

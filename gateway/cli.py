@@ -45,9 +45,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line; return the exit code."""
     arguments = make_parser().parse_args(argv)
     try:
-        config = load(arguments.config)
         if arguments.command == "status":
-            return _status(config.state / STATUS_FILE, arguments)
+            reject_root(arguments.config.absolute().parent, f"use the settings in {arguments.config}")
+            return _status(load(arguments.config).state / STATUS_FILE, arguments)
+        config = load(arguments.config)
         log_format = arguments.log_format or config.log_format
         configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
         wait = arguments.wait if arguments.once else None

@@ -91,3 +91,12 @@ def test_root_reads_no_status_of_another_account(tmp_path: Path, capsys: pytest.
     os.chown(tmp_path / "state", 4242, 4242)
     assert run(["coordinator", "status", "--config", str(config)]) == 2
     assert "sudo -u '#4242'" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(bool(os.geteuid()), reason="needs root")
+def test_status_as_root_parses_no_config_of_another_account(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config = tmp_path / "service.toml"
+    config.write_text("not TOML")
+    os.chown(tmp_path, 4242, 4242)
+    assert run(["coordinator", "status", "--config", str(config)]) == 2
+    assert "sudo -u '#4242'" in capsys.readouterr().err
