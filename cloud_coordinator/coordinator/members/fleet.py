@@ -184,8 +184,11 @@ class KnownFleet:
             offsets.add(index.clock_offsets)
         if len(offsets) < _JURY:
             return ""
+        # This is the usual case. It needs no median, whose search one absurd offset makes slow.
+        if 2 * _count_near(offsets, 0) > len(offsets):
+            return ""
         middle = offsets.at(len(offsets) // 2)
-        agree = offsets.count_up_to(middle + _DOUBT) - offsets.count_up_to(middle - _DOUBT - 1)
+        agree = _count_near(offsets, middle)
         if abs(middle) <= _DOUBT or 2 * agree <= len(offsets):
             return ""
         return (
@@ -333,3 +336,7 @@ def is_available(device: DeviceSummary, deadline: float, now: int) -> bool:
 def _total(counts: Iterable[int]) -> int:
     """Return the sum of counts that gateways claim, limited to what its field on the wire can hold."""
     return min(sum(counts), limits.MAX_TALLY)
+
+
+def _count_near(offsets: SortedLists, offset: int) -> int:
+    return offsets.count_up_to(offset + _DOUBT) - offsets.count_up_to(offset - _DOUBT - 1)
