@@ -25,8 +25,13 @@ FORBIDDEN = (
     "fleetfed.sdk",
     "fleetfed.gateway",
     "fleetfed.broker",
+    "fleetfed.shared.monitoring.server",
+    "prometheus_client",
+    "http.server",
+    "socketserver",
+    "tomlkit",
 )
-"""What no device needs."""
+"""What no running device needs."""
 NOT_IN_PLAIN_ROUNDS = (
     "difflib",
     "fleetfed.device.check",

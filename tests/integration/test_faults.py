@@ -4,6 +4,7 @@ Every device moves one coordinate of its own, further than the clip. So the sum 
 counted once, twice that for whoever was counted twice, and nothing for whoever was lost.
 
 The default test kills every process at once. Those marked `slow` kill one at a time.
+`test_secure.py` kills a gateway.
 """
 
 from __future__ import annotations
@@ -42,20 +43,6 @@ async def test_a_device_killed_in_mid_training_contributes_once_after_its_restar
         fleet.release("d-03")
         await fleet.start_again("d-03")
         await assert_counted_once(fleet, 3)
-
-
-@pytest.mark.slow
-async def test_a_gateway_killed_after_it_gave_receipts_still_counts_what_it_accepted(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=4, cohort=2) as fleet:
-        fleet.hold("d-03", "d-04")
-        await fleet.begin()
-        await fleet.answered(2)
-        await fleet.kill("g-north")
-        fleet.release("d-03")
-        await fleet.has_update_in_outbox("d-03")
-        await fleet.start_again("g-north")
-        fleet.release("d-04")
-        await assert_counted_once(fleet, 4)
 
 
 @pytest.mark.slow

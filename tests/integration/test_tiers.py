@@ -32,16 +32,11 @@ async def final_model(path: Path, **shape: Any) -> str:
 
 
 @pytest.mark.slow
-async def test_three_tiers_produce_the_same_model_as_a_flat_fleet(tmp_path: Path) -> None:
-    flat = await final_model(tmp_path / "flat", gateways=1, tiers=1)
-    assert await final_model(tmp_path / "three", gateways=4, tiers=3) == flat
-
-
-@pytest.mark.slow
 async def test_final_model_is_independent_of_the_gateway_topology(tmp_path: Path) -> None:
     flat = await final_model(tmp_path / "flat", gateways=1, tiers=1)
     assert await final_model(tmp_path / "wide", gateways=3, tiers=1) == flat
     assert await final_model(tmp_path / "two", gateways=3, tiers=2) == flat
+    assert await final_model(tmp_path / "three", gateways=4, tiers=3) == flat
 
 
 @pytest.mark.slow

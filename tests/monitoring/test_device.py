@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -134,14 +133,3 @@ async def test_device_with_a_stale_status_file_is_unhealthy(world: World, capsys
     code, why = await world.healthy(capsys)
     assert code == 1
     assert "the service is not running or is stuck" in why
-
-
-def test_device_runtime_imports_no_metrics_server_libraries() -> None:
-    loaded = subprocess.run(
-        [sys.executable, "-c", "import sys, fleetfed.device.agent.runtime; print('\\n'.join(sys.modules))"],
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout.split()
-    assert "fleetfed.device.reporting.status" in loaded
-    assert not {"fleetfed.shared.monitoring.server", "prometheus_client", "http.server", "socketserver"} & set(loaded)

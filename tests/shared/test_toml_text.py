@@ -1,7 +1,5 @@
 """Writing and editing TOML."""
 
-import subprocess
-import sys
 import tomllib
 from typing import Any
 
@@ -39,8 +37,3 @@ def test_an_edit_keeps_comments_however_the_tables_are_written(text: str) -> Non
     assert tomllib.loads(result) == table
     assert "# why" in result
     assert "# note" in result
-
-
-def test_a_device_starts_without_importing_the_writer() -> None:
-    script = "import sys, fleetfed.device.cli, fleetfed.device.run_command; sys.exit('tomlkit' in sys.modules)"
-    subprocess.run([sys.executable, "-P", "-c", script], check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import gc
 import os
 from collections.abc import Callable
@@ -244,13 +245,19 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
 """Each fault with a history that exposes it. If a change of the protocol moves a step, `deaths` finds the new one."""
 
 
+@functools.cache
+def _check_without_fault(setting: Setting, history: tuple[Op, ...]) -> None:
+    """Simulate each history once. Several faults share a history, and the simulation is deterministic."""
+    simulate(history, setting=setting)
+
+
 @pytest.mark.slow
 # A fleet that fails leaves tasks behind.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_simulation_detects_each_injected_bug_and_passes_without_it(fault: str) -> None:
     plant, (setting, history) = FAULTS[fault]
-    simulate(history, setting=setting)
+    _check_without_fault(setting, history)
     with plant(), pytest.raises((AssertionError, ExceptionGroup, FleetFedError)):
         simulate(history, setting=setting)
     gc.collect()

@@ -28,13 +28,13 @@ def test_each_damaged_file_of_a_servers_identity_is_reported_and_restored(hub: J
         assert contents("cloud") == before
 
 
-@pytest.mark.parametrize("name", ["joined.json", "coordinator.toml", "model.tflite"])
-def test_a_lost_record_settings_file_or_model_comes_back(hub: JoinedHub, name: str) -> None:
+def test_a_lost_record_settings_file_or_model_comes_back(hub: JoinedHub) -> None:
     hub.run(JOIN)
     before = contents("cloud")
-    Path("cloud/coordinator", name).unlink()
-    hub.run(JOIN)
-    assert contents("cloud") == before
+    for name in ("joined.json", "coordinator.toml", "model.tflite"):
+        Path("cloud/coordinator", name).unlink()
+        hub.run(JOIN)
+        assert contents("cloud") == before, name
 
 
 @pytest.mark.parametrize("name", ["joined.json", "coordinator.toml"])
@@ -67,10 +67,10 @@ def test_a_damaged_device_is_told_to_replace_its_identity_and_a_lost_record_come
     hub.run(f"join {hub.invite()} --dir d --replace")
 
 
-@pytest.mark.parametrize("name", ["broker.toml", "tls/ca.pem", "tls/cert.pem", "trust/root.json"])
-def test_a_device_gets_a_lost_public_file_back_without_an_invitation(hub: JoinedHub, name: str) -> None:
+def test_a_device_gets_a_lost_public_file_back_without_an_invitation(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     before = contents("d")
-    Path("d/device/identity", name).unlink()
-    assert hub.run("join --dir d")["changed"]
-    assert contents("d") == before
+    for name in ("broker.toml", "tls/ca.pem", "tls/cert.pem", "trust/root.json"):
+        Path("d/device/identity", name).unlink()
+        assert hub.run("join --dir d")["changed"], name
+        assert contents("d") == before, name

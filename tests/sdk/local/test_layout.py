@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import tomllib
 from pathlib import Path
 
-import hypothesis
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from fleetfed.broker.config import load_config as load_broker
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -19,25 +15,10 @@ from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
-from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
-
-_SCALARS = st.booleans() | st.integers(-(2**40), 2**40) | st.floats(allow_nan=False, allow_infinity=False) | st.text()
-_KEYS = st.from_regex(r"[a-z_]{1,8}", fullmatch=True)
-_TABLES = st.recursive(
-    st.dictionaries(_KEYS, _SCALARS | st.lists(st.integers(0, 9), max_size=3), max_size=4),
-    lambda inner: st.dictionaries(_KEYS, inner | _SCALARS, max_size=3),
-    max_leaves=10,
-)
-
-
-@hypothesis.settings(max_examples=30)
-@given(table=_TABLES)
-def test_generated_toml_round_trips_through_tomllib(table: dict[str, object]) -> None:
-    assert tomllib.loads(toml_text.dumps(table)) == table
 
 
 def test_generated_config_loads_for_every_role(tmp_path: Path) -> None:

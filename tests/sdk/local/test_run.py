@@ -148,18 +148,7 @@ class Kept:
 
 
 @pytest.mark.slow
-def test_interrupt_stops_all_processes_and_exits_130(tmp_path: Path) -> None:
-    with Kept(tmp_path / "run", "--devices", "2", "--gateways", "1", "--rounds", "1000") as fleet:
-        fleet.wait_for("accuracy")
-        fleet.process.send_signal(signal.SIGINT)
-        code, errors = fleet.end()
-        assert code == 130
-        assert "Interrupted" in errors
-        assert not survivors(fleet.directory)
-
-
-@pytest.mark.slow
-def test_killed_processes_restart_and_rounds_continue(tmp_path: Path) -> None:
+def test_killed_processes_restart_and_rounds_continue_until_an_interrupt_stops_all(tmp_path: Path) -> None:
     with Kept(tmp_path / "run", "--devices", "2", "--gateways", "1", "--rounds", "1000") as fleet:
         fleet.wait_for("accuracy")
         for name in ("d-02", "g-north", "coordinator"):
@@ -170,7 +159,9 @@ def test_killed_processes_restart_and_rounds_continue(tmp_path: Path) -> None:
             fleet.wait_for(" kB ")
             fleet.wait_for(" kB ")
         fleet.process.send_signal(signal.SIGINT)
-        assert fleet.end()[0] == 130
+        code, errors = fleet.end()
+        assert code == 130
+        assert "Interrupted" in errors
         assert not survivors(fleet.directory)
 
 

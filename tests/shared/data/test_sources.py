@@ -23,6 +23,9 @@ from tests.shared.data.examples import write_image
 
 KINDS = ("images", "store", ".parquet", ".jsonl")
 NAMES = "abcdefghij"
+PARTS = {"hall": range(150), "kitchen": range(150, 300)}
+# The order of the examples differs, so the model stays as it is and only its scores are compared.
+SETTINGS: dict[str, Any] = {"mode": "plain", "progress": False, "learning_rate": 1e-9, "holdout": 0}
 
 
 @pytest.fixture(scope="module")
@@ -59,16 +62,22 @@ def test_added_examples_change_the_stamp_and_are_counted_as_new(tmp_path: Path, 
     assert count_new(sources.read_fingerprints(config, path), known) == 7
 
 
+@pytest.fixture(scope="module")
+def loss_from_arrays(digits: Any) -> float:
+    x, y = digits
+    run = fleetfed.simulate("digits", {name: (x[rows], y[rows]) for name, rows in PARTS.items()}, 1, **SETTINGS)
+    return float(run.history[0]["training_loss"])
+
+
 @pytest.mark.parametrize("kind", KINDS)
-def test_simulation_from_files_matches_simulation_from_arrays(tmp_path: Path, digits: Any, kind: str) -> None:
-    (x, y), parts = digits, {"hall": range(150), "kitchen": range(150, 300)}
-    for name, rows in parts.items():
+def test_simulation_from_files_matches_simulation_from_arrays(
+    tmp_path: Path, digits: Any, loss_from_arrays: float, kind: str
+) -> None:
+    x, y = digits
+    for name, rows in PARTS.items():
         write(kind, tmp_path / name, x, y, rows)
-    # The order of the examples differs, so the model stays as it is and only its scores are compared.
-    settings: dict[str, Any] = {"mode": "plain", "progress": False, "learning_rate": 1e-9, "holdout": 0}
-    run = fleetfed.simulate("digits", tmp_path, 1, validation=(x, y), **settings)
-    expected = fleetfed.simulate("digits", {name: (x[rows], y[rows]) for name, rows in parts.items()}, 1, **settings)
-    assert run.history[0]["training_loss"] == pytest.approx(expected.history[0]["training_loss"], abs=0.001)
+    run = fleetfed.simulate("digits", tmp_path, 1, validation=(x, y), **SETTINGS)
+    assert run.history[0]["training_loss"] == pytest.approx(loss_from_arrays, abs=0.001)
     assert run.history[0]["examples"] == 300
     assert run.card.class_names == (tuple(NAMES) if kind == "images" else ())
 
