@@ -462,6 +462,13 @@ class ForgetRound:
 
 
 @dataclass(frozen=True, slots=True)
+class StoreLevel:
+    """Store this gateway's height in the tree, which has grown during the open round."""
+
+    level: int
+
+
+@dataclass(frozen=True, slots=True)
 class StoreResults:
     """Store the results of the last rounds."""
 
@@ -643,6 +650,7 @@ Instruction = (
     | StoreDone
     | StoreRejection
     | ForgetRound
+    | StoreLevel
     | StoreResults
     | LowerRound
     | MakeProposal

@@ -300,6 +300,8 @@ class InstructionExecutor:
             # A round opens.
             case ev.StoreRound():
                 self._store_round(instruction)
+            case ev.StoreLevel(level):
+                writer.store(rows.level_rows(level))
             case ev.RelayPlan(raw):
                 self._relay_plan(raw)
             case ev.TellQuarantined(device, plan):

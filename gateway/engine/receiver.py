@@ -349,8 +349,12 @@ class GatewayReceiver:
         self._executor.count(f"message of {member}", error.reason, error.detail, about=about)
         if header is not None:
             self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, error.reason, error.detail)
-        if kind is MemberKind.DEVICE and self._machine.round is not None:
-            self._machine.round.devices.record_rejection(member, error.reason)
+        rnd = self._machine.round
+        if kind is MemberKind.DEVICE and rnd is not None:
+            # A straggler's update for an earlier round is not an answer to this one.
+            is_stale = header is not None and header.fields.round < rnd.record.plan.round
+            if not is_stale:
+                rnd.devices.record_rejection(member, error.reason)
         if error.reason in _SENDER_FAULTS:
             # Every round would otherwise wait for this member until its deadline.
             self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))

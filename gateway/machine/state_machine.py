@@ -271,17 +271,24 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             return []
         if isinstance(event, ev.UpdateArrived | ev.DeclineArrived):
             self.listing.record_answer(event.member, now)
-        if self.round.state is RoundState.OPEN and self.members.level > self.round.context.level:
-            # After a start, a round may begin before the gateways below are known, and it must close later than theirs.
-            self.round.context = replace(self.round.context, level=self.members.level)
+        instructions = self._raise_level()
         was_open = self.round.state is RoundState.OPEN
         before = self.round.answered, self.round.state
-        instructions = self.round.handle(event, now)
+        instructions += self.round.handle(event, now)
         if (self.round.answered, self.round.state) != before:
             self._count_timer.schedule(now)
         if self.round.state is not RoundState.OPEN:
             instructions += self._announce_close(self.round, event, is_new=was_open)
         return instructions
+
+    def _raise_level(self) -> list[ev.Instruction]:
+        """Close the open round later than the gateways below. After a start, it may open before they are known."""
+        rnd = self.round
+        level = self.members.level
+        if rnd is None or rnd.state is not RoundState.OPEN or level <= rnd.context.level:
+            return []
+        rnd.context = replace(rnd.context, level=level)
+        return [ev.StoreLevel(level)]
 
     def _announce_close(self, rnd: RoundMachine, event: ev.RoundEvent, *, is_new: bool) -> list[ev.Instruction]:
         """Publish that the round accepts no more answers, as soon as there is a member that might still work on one."""
@@ -406,7 +413,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         level = self.members.level
         if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
-            # The tree may have grown since the round opened. A direct gateway can assume the most, as none is above it.
+            # They may not have reported their depth yet. A direct gateway can assume the most, as none is above it.
             level = max(1, record.plan.tiers - 1) if self.context.direct else 1
         self.round = RoundMachine(
             record,
@@ -511,7 +518,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.DeviceCountArrived(member=gateway, device_count=device_count):
                 if self.members.take_device_count(gateway, device_count, now=now):
                     self._count_timer.schedule(now)
-                return []
+                return self._raise_level()
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
                 news = self.members.take_presence(kind, member, presence, now=now)
                 self._roll_call.hear((kind, member))

@@ -78,7 +78,7 @@ class SavedRound:
         quarantined: devices on the plan's quarantine list.
         devices, gateways: members that the round waited for when it opened. After a power cut, the site's broker may
             have lost their presence, and they may start later than the gateway.
-        level: the gateway's height in the tree when the round opened.
+        level: the gateway's height in the tree before a restart; 0 for a new round.
         void: accepted updates that were withdrawn before the proposal, and why.
         aborted: why the gateway rejected the commit, and aborted the round; empty if it did not.
         done: whether the tier above needs nothing more, or the gateway has given up on it.

@@ -82,13 +82,18 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, ("plan_hash", event.hash)),
         (_FACT, ("sizes", json.dumps(event.sizes).encode())),
         (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
-        (_FACT, ("level", str(event.level).encode())),
+        *level_rows(event.level),
         (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, (_COUNTED + parse_header(split_fraction(event.raw)[0]).fields.sender.hex(), str(event.round).encode())),
         *([("INSERT INTO secrets (value) VALUES (?)", (secrets,))] if secrets else []),
         *([(_FACT, ("cosign", cosign))] if cosign else []),
         *([(_FACT, ("quarantine", encode_quarantine(event.quarantined)))] if event.quarantined else []),
     ]
+
+
+def level_rows(level: int) -> Rows:
+    """Return rows for the gateway's height in the tree, which determines the round's deadline."""
+    return fact_rows("level", str(level).encode())
 
 
 def update_rows(event: ev.UpdateArrived, receipt: bytes) -> Rows:

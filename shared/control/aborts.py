@@ -71,9 +71,8 @@ def silent_devices(row: RoundRow) -> int:
 
 def answered_devices(row: RoundRow) -> int:
     """Return how many devices answered a round."""
-    answered = (row.committed or 0) + sum(row.declined.values()) + sum(row.excluded.values())
-    # Other rejections count messages, of which one device may send many.
-    return answered + row.rejected.get(RejectReason.OUTLIER, 0)
+    not_counted = sum(row.declined.values()) + sum(row.rejected.values()) + sum(row.excluded.values())
+    return (row.committed or 0) + not_counted
 
 
 def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
@@ -85,9 +84,11 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
     """
     declined = row.declined
     if not declined:
-        # They are silent, or have become not ready during the round.
+        # They are silent or rejected, or have become not ready during the round.
         named = "`fleetfed fleet devices` lists these devices first"
-        return f"{named}; if they need more time, raise the deadline" if silent_devices(row) else ""
+        if silent_devices(row) or RejectReason.LATE in row.rejected:
+            return f"{named}; if they need more time, raise the deadline"
+        return named if row.rejected else ""
     reason = max(declined, key=lambda each: (declined[each], each))
     if reason == DeclineReason.LABELS and labels:
         wanted = " ".join(f"--label {name}={value}" for name, value in sorted(labels.items()))

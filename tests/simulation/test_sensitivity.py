@@ -132,7 +132,7 @@ def _trained_twice() -> AbstractContextManager[Any]:
 
 def _device_count_due_without_a_connection() -> AbstractContextManager[Any]:
     def deadline(self: GatewayMachine) -> int | None:
-        times = [self.round.next_deadline() if self.round else None, self._device_count_due]
+        times = [self.round.next_deadline() if self.round else None, self._count_timer.due]
         return min((time for time in times if time is not None), default=None)
 
     return mock.patch.object(GatewayMachine, "next_deadline", deadline)

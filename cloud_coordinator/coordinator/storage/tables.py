@@ -31,7 +31,6 @@ from fleetfed.shared import schema
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import (
     CorruptStateError,
-    RejectReason,
     RemoteProtocolError,
     TooOldError,
     UnreadableStateError,
@@ -264,9 +263,8 @@ class ExchangeRecord:
     @property
     def answered(self) -> int:
         """The number of devices that answered, whether their updates count or not."""
-        # Other rejections count messages, of which one device may send many.
-        outliers = self.rejected.get(RejectReason.OUTLIER, 0)
-        return len(self.members) + sum(self.excluded.values()) + sum(self.declined.values()) + outliers
+        not_counted = sum(self.declined.values()) + sum(self.rejected.values()) + sum(self.excluded.values())
+        return len(self.members) + not_counted
 
     @property
     def contributors(self) -> tuple[UpdateHeader, ...]:

@@ -397,7 +397,9 @@ async def test_withdrawal_and_proposal_reach_the_disk_together(
 async def test_proposal_counts_each_device_once_whose_updates_were_all_rejected(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.present(*DEVICES)
-    plan, hash = gateway.open_round()
+    earlier = gateway.open_round(1)
+    plan, hash = gateway.open_round(2)
+    gateway.update("d-2", fleet.update("d-2", *earlier))
     for name in ("d-0", "d-0", "d-1"):
         gateway.update(name, fleet.update(name, plan, digest(b"another plan")))
     gateway.update("d-1", fleet.update("d-1", plan, hash))
@@ -407,13 +409,20 @@ async def test_proposal_counts_each_device_once_whose_updates_were_all_rejected(
     assert gateway.proposals()[0][1].rejected == {"wrong_plan": 1}
 
 
-async def test_middle_gateway_keeps_its_deadline_after_a_restart(fleet: SignedFleet, tmp_path: Path) -> None:
+@pytest.mark.parametrize("count_is_late", [False, True])
+async def test_middle_gateway_keeps_its_deadline_after_a_restart(
+    fleet: SignedFleet, tmp_path: Path, count_is_late: bool
+) -> None:
     gateway = GatewayHarness(fleet, tmp_path, upstream="region")
     await gateway.start()
     gateway.present("below", kind=MemberKind.GATEWAY)
     count = Members().device_count("south", model_version=1, round=0, answered=0, expected=0)
-    gateway.executor.handle(ev.DeviceCountArrived(member="below", device_count=replace(count, level=1)))
+    arrived = ev.DeviceCountArrived(member="below", device_count=replace(count, level=1))
+    if not count_is_late:
+        gateway.executor.handle(arrived)
     plan, _ = gateway.open_round(tiers=4)
+    if count_is_late:
+        gateway.executor.handle(arrived)
     await restart(gateway)
     assert gateway.round().deadline == site_deadline(plan, 2)
     await gateway.close()

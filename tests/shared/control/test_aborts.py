@@ -27,13 +27,16 @@ def test_abort_explanation_lists_each_reason_with_its_count() -> None:
     found = explain(row(declined={"busy": 1, "labels": 8}, rejected={"late": 2}, excluded={"revoked": 1}, expected=13))
     assert found == (
         "only 0 of 2 required contributors; 9 declined: labels (8), busy (1); 2 rejected by gateways: late (2); "
-        "1 left out: revoked (1); 3 did not answer"
+        "1 left out: revoked (1); 1 did not answer"
     )
 
 
-def test_rejected_outlier_is_not_counted_as_unresponsive() -> None:
-    found = explain(row(committed=3, declined={}, rejected={"outlier": 1}, expected=4))
-    assert found.endswith("; 1 rejected by gateways: outlier (1)")
+@pytest.mark.parametrize("reason", ["outlier", "wrong_model", "late"])
+def test_rejected_device_is_not_silent_and_needs_more_time_only_if_late(reason: str) -> None:
+    aborted = row(committed=3, declined={}, rejected={reason: 1}, expected=4)
+    assert explain(aborted).endswith(f"; 1 rejected by gateways: {reason} (1)")
+    assert "`fleetfed fleet devices`" in remedy(aborted, {})
+    assert ("raise the deadline" in remedy(aborted, {})) == (reason == "late")
 
 
 def test_operator_abort_reason_is_reported_verbatim() -> None:
