@@ -29,9 +29,9 @@ class Benchmark:
 
     Attributes:
         module: The script's module, relative to `bench`.
-        options: The options that make it small.
+        options: The options that make it small. ``{data}`` stands for the directory ``FLEETFED_DATASETS``.
         environment: The Makefile's environment that runs it; empty for the current one.
-        datasets: Its first arguments, which are paths in the directory ``FLEETFED_DATASETS``.
+        datasets: The files that it needs in that directory.
         needs_systemd: Whether it calls ``systemctl --user``.
     """
 
@@ -46,9 +46,14 @@ BENCHMARKS: Final = (
     Benchmark("capacity.scale", "--devices 10000 --mode masked --rounds 1 --site-brokers"),
     Benchmark("capacity.load", "--devices 200 --mode secure"),
     Benchmark("learning.control", "non_iid regression --modes secure"),
-    Benchmark("learning.imported", "--parts build step", ".venv-tf", datasets=("mlperf-tiny", "cifar10-sample.npz")),
+    Benchmark(
+        "learning.imported",
+        "{data}/mlperf-tiny {data}/cifar10-sample.npz --parts build step",
+        ".venv-tf",
+        datasets=("mlperf-tiny", "cifar10-sample.npz"),
+    ),
     Benchmark("learning.pretrained", "--tasks lora --rounds 2", ".venv-torch"),
-    Benchmark("learning.sensors", "--fleet-only", datasets=(".",)),
+    Benchmark("learning.sensors", "{data} --fleet-only", datasets=("skab.npz", "rooms.npz")),
     Benchmark("learning.slow_device", "--rounds 4"),
     Benchmark("learning.unequal_data", "--times 10 --seeds 11"),
     Benchmark("reliability.crash"),
@@ -78,9 +83,10 @@ def has_user_systemd() -> bool:
 
 def run(benchmark: Benchmark) -> str:
     """Run a benchmark, and return its outcome for the table."""
-    datasets = os.environ.get("FLEETFED_DATASETS", "")
-    if benchmark.datasets and not datasets:
-        return "skipped: FLEETFED_DATASETS is not set"
+    data = Path(os.environ.get("FLEETFED_DATASETS", "")).absolute()
+    for name in benchmark.datasets:
+        if not (data / name).exists():
+            return f"skipped: set FLEETFED_DATASETS to a directory that contains {name}"
     if benchmark.needs_systemd and not has_user_systemd():
         return "skipped: this user has no systemd"
 
@@ -90,8 +96,8 @@ def run(benchmark: Benchmark) -> str:
             return FAILED
         python = f"{benchmark.environment}/bin/python"
 
-    paths = [str(Path(datasets, name).absolute()) for name in benchmark.datasets]
-    command = [python, "-m", f"bench.{benchmark.module}", *paths, *benchmark.options.split()]
+    options = [option.format(data=data) for option in benchmark.options.split()]
+    command = [python, "-m", f"bench.{benchmark.module}", *options]
     print("\n$", *command, flush=True)
     if subprocess.call(command, cwd=ROOT):
         return FAILED
@@ -99,11 +105,13 @@ def run(benchmark: Benchmark) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m bench.limits", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("names", nargs="*", help="run only these scripts or directories")
     selected = []
     for name in parser.parse_args().names:
-        found = [each for each in BENCHMARKS if name in (each.module, *each.module.split("."))]
+        found = [each for each in BENCHMARKS if name in (f"bench.{each.module}", each.module, *each.module.split("."))]
         if not found:
             known = ", ".join(each.module for each in BENCHMARKS)
             parser.error(f"no benchmark with a limit is called {name}. Choose from {known}")
@@ -111,7 +119,7 @@ def main() -> None:
 
     table = [f"\n{'benchmark':<30}{'seconds':>8}  outcome"]
     failed = []
-    for benchmark in selected or BENCHMARKS:
+    for benchmark in dict.fromkeys(selected or BENCHMARKS):
         began = time.monotonic()
         outcome = run(benchmark)
         table.append(f"{benchmark.module:<30}{time.monotonic() - began:8.0f}  {outcome}")

@@ -380,6 +380,8 @@ def show(result: dict[str, Any]) -> bool:
         cpu_ratio = sum(each["cpu"]["gateway"] for each in ours) / sum(each["cpu"]["peer"] for each in bare)
         fast = cpu_ratio <= MOST_CPU
         print(f"  the gateway's CPU time is {cpu_ratio:.1f} times the bare gateway's (limit {MOST_CPU:g})")
+    else:
+        print("  the gateway's CPU time is not checked, because no bare gateway ran")
     small = rss["gateway"] <= GOAL_RSS
     print(f"  most resident MB: {', '.join(f'{name} {value:.0f}' for name, value in rss.items())}", end="")
     print(f"   (goal {GOAL_RSS:.0f} for the gateway: {'met' if small else 'MISSED'})")

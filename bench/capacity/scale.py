@@ -368,8 +368,8 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
                 f"    coordinator and workers: {cost.seconds:.1f} s of processor, {cost.milliseconds:.2f} ms per "
                 f"participant, {cost.megabytes:.0f} MB (limit {MOST_MEGABYTES:g}), "
                 f"up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
-                f"    bare cryptography: {1000 * cost.bare:.3f} ms per participant; the round took {cost.ratio:.2f} "
-                f"times that (limit {MOST_RATIO:g} from {LARGE} participants)\n"
+                f"    bare cryptography of a masked round: {1000 * cost.bare:.3f} ms per participant; "
+                f"this round took {cost.ratio:.2f} times that (limit {MOST_RATIO:g} from {LARGE} participants)\n"
                 f"    longest of {cost.statuses} commands: {cost.wait:.3f} s "
                 f"(limit {cost.most_wait:.3f}, the bare cryptography of {SITE} participants)",
                 flush=True,

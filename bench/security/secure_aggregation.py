@@ -6,6 +6,7 @@ hash, decryption and addition. *Coordinator* is a round: open all seeds and take
 headers, which plain rounds pay too, is printed apart.
 
 Exit status 1: a role takes more than three times as long as its cryptography, or a device needs too much memory.
+These limits count the opening of a seal as a whole seal, which also generates a key.
 
     python -m bench.security.secure_aggregation
     python -m bench.security.secure_aggregation --flower
