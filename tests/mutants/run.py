@@ -50,18 +50,23 @@ pytest_add_cli_args_test_selection = {selection}
 """
 
 MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|bad")) | m.Attribute(m.Name("_log"))
-MESSAGE_VARIABLE = m.Name(m.MatchRegex("cost|counts|remedy|detail|until|valid"))
+MESSAGE_VARIABLE = m.Name(m.MatchRegex("consequence|cost|counts|remedy|detail|until|valid"))
 REASON = m.Name("RejectReason") | m.Name("HeldBack")
-MESSAGE_ARGUMENT = {
-    "_check_expiry": 1,
-    "_not_older": 0,
-    "_same": 0,
-    "check_file": 2,
-    "check_id": 1,
-    "least": 3,
-    "most": 3,
+MESSAGE_ARGUMENTS = {
+    "CountRejection": (0, 2),
+    "MakeRejection": (2,),
+    "Reject": (2,),
+    "_abort": (2,),
+    "_check_expiry": (1,),
+    "_not_older": (0,),
+    "_reject_device": (2,),
+    "_same": (0,),
+    "check_file": (2,),
+    "check_id": (1,),
+    "least": (3,),
+    "most": (3,),
 }
-"""The position of the argument that a function uses only in its error message."""
+"""The positions of the arguments that a function uses only in its error message."""
 
 
 @dataclass
@@ -109,12 +114,13 @@ def wording(module):
     found = [*m.findall(module, m.Assign([m.AssignTarget(MESSAGE_VARIABLE)]))]
     found += m.findall(module, m.Expr(m.Call(m.Attribute(m.Name("_log")))))
     found += m.findall(module, m.Element(m.SimpleString(m.MatchRegex(r'".* .*"'))))  # A phrase in a table of rules.
+    found += (each.msg for each in m.findall(module, m.Assert()) if each.msg)
     for call in m.findall(module, m.Call()):
         name = module.code_for_node(call.func).rpartition(".")[2]
         if m.matches(call.func, MESSAGE_CALL):
             found += (each for each in call.args if not m.matches(each.value, m.Attribute(REASON)))
-        elif name in MESSAGE_ARGUMENT:
-            found += call.args[MESSAGE_ARGUMENT[name] :][:1]
+        elif name in MESSAGE_ARGUMENTS:
+            found += (each for position, each in enumerate(call.args) if position in MESSAGE_ARGUMENTS[name])
     return {node for each in found for node in m.findall(each, m.MatchIfTrue(lambda _: True))}
 
 
@@ -214,7 +220,7 @@ def select(group: Group, parts: list[str]) -> list[str]:
     return [path for path in group.functions if any(part in path for part in parts)]
 
 
-def mutate(group: Group, paths: list[str], jobs: str) -> None:
+def mutate(group: Group, paths: list[str], jobs: int) -> None:
     gc.set_threshold(100_000)  # Otherwise, the collector keeps scanning the syntax trees of all mutants.
     copy_sources(group, paths)
     file_mutation.create_mutations = partial(create_mutations, group)
@@ -227,10 +233,10 @@ def mutate(group: Group, paths: list[str], jobs: str) -> None:
     settings.load_profile("mutants")
     from mutmut.__main__ import cli  # It reads the configuration when it is imported.
 
-    cli(["run", "--max-children", jobs], standalone_mode=False)
+    cli(["run", "--max-children", str(jobs)], standalone_mode=False)
 
 
-def run_group(group: Group, paths: list[str], listed: dict[str, list[str]], jobs: str) -> None:
+def run_group(group: Group, paths: list[str], listed: dict[str, list[str]], jobs: int) -> None:
     """Mutate some files of a group, and exit with 0 if exactly the listed mutants survive."""
     mutate(group, paths, jobs)
     outcomes, survivors, explained = Counter[str](), Counter[str](), Counter[str]()
@@ -254,14 +260,15 @@ def run_group(group: Group, paths: list[str], listed: dict[str, list[str]], jobs
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", help="mutate only these groups, or the files whose path contains one")
-    parser.add_argument("--jobs", default=str(os.cpu_count()), help="number of worker processes")
-    options = parser.parse_args()
     groups = read_groups()
+    names = ", ".join(group.name for group in groups)
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("parts", nargs="*", help=f"groups ({names}), or parts of a path, such as trust/metadata")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="number of worker processes")
+    options = parser.parse_args()
     for part in options.parts:
         if not any(select(group, [part]) for group in groups):
-            parser.error(f"groups.toml has no group or file that matches {part}")
+            parser.error(f"groups.toml has no group or file that matches {part}. The groups are {names}")
     listed = read_explained(groups)
     failed = []
     for group in groups:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -13,6 +14,7 @@ from fleetfed_testing.round_events import (
     FLEET,
     HASH,
     MADE,
+    MASKED,
     PLAN,
     child,
     child_reveal,
@@ -37,23 +39,26 @@ from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, site_deadline
 from fleetfed.gateway.round.retry import RETRY, RETRY_CAP
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
-from fleetfed.shared.errors import IllegalTransitionError, RejectReason
+from fleetfed.shared.errors import IllegalTransitionError, RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.wire.devices import DeviceOutcome
-from fleetfed.shared.wire.envelope import digest
+from fleetfed.shared.wire.envelope import SignedHeader, digest
 from fleetfed.shared.wire.messages import (
     DATA_REASONS,
     TRAINING_MARGIN,
     DeclineReason,
     MemberState,
     Plan,
+    Robust,
     Training,
 )
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.topics import MemberKind
+from fleetfed.shared.wire.update import UpdateExtension
 
 Make = Callable[..., RoundMachine]
+NOBODY = replace(PLAN, eligibility=replace(PLAN.eligibility, fraction=0.0))
 
 
 @pytest.fixture
@@ -72,8 +77,8 @@ def make() -> Any:
             gateways=gateways,
             attendance=attendance,
             now=T0,
+            connected=True,
         )
-        machine.handle(ev.UpstreamConnected(), T0)
         made.append(machine)
         return machine
 
@@ -90,15 +95,34 @@ def proposed(machine: RoundMachine, *devices: str, now: int = T0) -> RoundMachin
     return machine
 
 
+def rejection(machine: RoundMachine, message: Any, now: int = T0) -> RejectReason:
+    """Return why the machine rejects a member's message. It must do nothing else."""
+    (answer,) = machine.handle(message, now)
+    assert isinstance(answer, ev.Reject)
+    assert answer.message is message
+    return answer.reason
+
+
+def counted(instructions: list[ev.Instruction]) -> tuple[RejectReason, bool]:
+    """Return why a message from above was rejected, and whether that raises an alarm."""
+    found = only(ev.CountRejection, instructions)
+    return found.reason, found.alarm
+
+
+def restarted(machine: RoundMachine, **members: Any) -> RoundMachine:
+    members = {"devices": (), "gateways": (), **members}
+    return RoundMachine(copy.deepcopy(machine.record), machine.ring, machine.context, now=T0, **members)
+
+
 # --- Closing ---------------------------------------------------------------------------------------------------------
 
 
 def test_round_closes_when_all_expected_devices_have_answered(make: Make) -> None:
     machine = make("a", "b")
-    assert kinds(machine.handle(update("a"), T0)) == ["StoreUpdate"]
+    assert machine.handle(update("a"), T0) == [ev.StoreUpdate(update("a"))]
     instructions = machine.handle(update("b"), T0)
     assert kinds(instructions) == ["StoreUpdate", "MakeProposal"]
-    assert kinds(machine.handle(MADE, T0)) == ["StoreProposal", "SendProposal"]
+    assert machine.handle(MADE, T0) == [ev.StoreProposal(MADE.raw, {}), ev.SendProposal()]
 
 
 def test_decline_counts_as_an_answer_and_is_reported_in_the_proposal(make: Make) -> None:
@@ -304,8 +328,7 @@ def test_round_at_an_empty_site_closes_after_a_short_wait(make: Make) -> None:
 
 
 def test_round_closes_immediately_if_no_present_device_is_selected(make: Make) -> None:
-    nobody = replace(PLAN, eligibility=replace(PLAN.eligibility, fraction=0.0))
-    machine = make("a", "b", plan=nobody, settled=T0 - 1)
+    machine = make("a", "b", plan=NOBODY, settled=T0 - 1)
     assert machine.next_deadline() == T0 - 1
     assert kinds(machine.handle(TimerFired(), T0)) == ["MakeProposal"]
 
@@ -363,7 +386,7 @@ def test_device_that_keeps_restarting_extends_the_round_only_once(make: Make) ->
 def test_full_round_closes_at_once_and_rejects_further_devices(make: Make) -> None:
     machine = make("a", "b", plan=changed_plan(PLAN, quorum=replace(PLAN.quorum, cohort_cap=1)))
     assert only(ev.MakeProposal, machine.handle(update("a"), T0)).plan == HASH
-    assert only(ev.Reject, machine.handle(update("b"), T0)).reason is RejectReason.COHORT_FULL
+    assert rejection(machine, update("b")) is RejectReason.COHORT_FULL
 
 
 @pytest.mark.parametrize(
@@ -380,7 +403,7 @@ def test_update_without_room_in_the_round_is_rejected_with_the_first_reason(
 ) -> None:
     machine = make("a", "b", journal_limit=100)
     machine.handle(update("a", size=100), T0)
-    assert only(ev.Reject, machine.handle(second, now)).reason is reason
+    assert rejection(machine, second, now) is reason
     assert list(machine.record.accepted) == ["a"]
 
 
@@ -423,6 +446,93 @@ def test_abandoned_round_stops_repeating_its_proposal(make: Make) -> None:
     assert machine.next_deadline() is None
 
 
+def test_round_closes_at_once_when_the_tier_above_has_closed_it(make: Make) -> None:
+    assert kinds(make("a").handle(ev.UpstreamRoundClosed(), T0)) == ["MakeProposal"]
+
+
+def test_stragglers_time_begins_when_they_can_have_reconnected(make: Make) -> None:
+    machine = make("a", "b", plan=FLEET.plan(1, quorum=0.5)[0])
+    machine.handle(ev.SiteConnected(T0, T0 + 10_000), T0)
+    machine.handle(declined("a"), T0 + 1_000)
+    assert machine.next_deadline() == T0 + 12_000
+
+
+def test_time_that_the_plan_took_to_arrive_gives_stragglers_no_more_time(make: Make) -> None:
+    machine = make("a", "b", plan=replace(FLEET.plan(1, quorum=0.5)[0], opened=T0 - 9_000))
+    machine.handle(update("a"), T0 + 1_000)
+    assert machine.next_deadline() == T0 + 2_000
+
+
+# --- Answers ---------------------------------------------------------------------------------------------------------
+
+
+def admit(machine: RoundMachine, header: SignedHeader) -> bool | RejectReason:
+    try:
+        return machine.admit(header, UpdateExtension.decode(header), "a", now=T0)
+    except RemoteProtocolError as error:
+        return error.reason
+
+
+@pytest.mark.parametrize(
+    ("plan", "outcome"),
+    [
+        (PLAN, True),
+        (replace(PLAN, round=2), RejectReason.WRONG_ROUND),
+        (MASKED, RejectReason.WRONG_SHAPE),
+        (changed_plan(PLAN, model_sha256=digest(b"another model")), RejectReason.WRONG_MODEL),
+        (NOBODY, RejectReason.NOT_SELECTED),
+    ],
+)
+def test_header_is_admitted_only_if_it_fits_the_plan(make: Make, plan: Plan, outcome: bool | RejectReason) -> None:
+    assert admit(make("a", plan=plan), FLEET.update("a", PLAN, HASH).header) is outcome
+
+
+@pytest.mark.parametrize(
+    ("earlier", "outcome"),
+    [({}, False), ({"header": digest(b"other")}, RejectReason.DUPLICATE), ({"member": "b"}, RejectReason.CONFLICT)],
+)
+def test_header_with_a_known_message_id_is_not_received_again(
+    make: Make, earlier: dict[str, Any], outcome: bool | RejectReason
+) -> None:
+    machine, header = make("a", "b"), FLEET.update("a", PLAN, HASH).header
+    same = replace(update("a"), message_id=header.fields.message_id, header=header.hash)
+    machine.handle(replace(same, **earlier), T0)
+    assert admit(machine, header) is outcome
+
+
+def test_accepted_update_keeps_its_owner_and_its_length(make: Make) -> None:
+    machine = make("a", "b")
+    machine.handle(replace(update("a"), owner="acme", length=mock.sentinel.length), T0)
+    accepted = machine.record.accepted["a"]
+    assert (accepted.owner, accepted.length) == ("acme", mock.sentinel.length)
+
+
+def test_decline_is_stored_once_and_only_from_an_invited_device_of_an_open_round(make: Make) -> None:
+    machine = make("a", "b")
+    assert machine.handle(declined("a"), T0) == [ev.StoreDecline(declined("a"))]
+    assert machine.handle(declined("a"), T0) == [ev.Confirm(declined("a"))]
+    assert proposed(machine, "b").handle(declined("c"), T0) == [ev.Confirm(declined("c"))]
+    assert rejection(make("a", plan=NOBODY), declined("a")) is RejectReason.NOT_SELECTED
+
+
+def test_only_invited_devices_without_an_answer_may_still_answer(make: Make) -> None:
+    machine = make(*"abc")
+    machine.record.quarantined = frozenset("d")
+    machine.handle(update("a"), T0)
+    machine.handle(declined("b"), T0)
+    assert [name for name in "abcd" if machine.may_answer(name)] == ["c"]
+
+
+def test_proposal_counts_the_declines_and_rejections_of_the_whole_subtree(make: Make) -> None:
+    machine = make(*"abc", gateways=("g-1",))
+    machine.handle(ev.RevocationsChanged(serials=frozenset(update(name).serial for name in "ab")), T0)
+    for name in "aab":
+        assert rejection(machine, update(name)) is RejectReason.REVOKED
+    machine.handle(replace(child("g-1"), declined={"busy": 4, "labels": 0}, rejected={"revoked": 5}), T0)
+    order = only(ev.MakeProposal, machine.handle(TimerFired(), PLAN.deadline))
+    assert (order.declined, order.rejected) == ({"busy": 4}, {"revoked": 7})
+
+
 # --- Repetitions -----------------------------------------------------------------------------------------------------
 
 
@@ -443,27 +553,32 @@ def test_repeated_child_proposal_is_answered_with_the_commit_if_available(make: 
     machine = make(gateways=("g-1",))
     machine.handle(child("g-1", "x"), T0)
     machine.handle(MADE, T0)
-    assert kinds(machine.handle(child("g-1", "x"), T0)) == ["Confirm"]
+    assert machine.handle(child("g-1", "x"), T0) == [ev.Confirm(child("g-1", "x"))]
     machine.handle(commit("x"), T0)
     assert machine.handle(child("g-1", "x"), T0) == [ev.RelayCommit("g-1")]
+    header_only = ev.ChildProposalRepeated(member="g-1", plan=HASH, message_id=name_of("g-1/0"), header=digest(b""))
+    assert machine.handle(header_only, T0) == [ev.RelayCommit("g-1")]
 
 
 def test_another_proposal_of_the_same_child_is_a_conflict(make: Make) -> None:
     machine = make("a", gateways=("g-1",))
     machine.handle(child("g-1", "x"), T0)
-    assert only(ev.Reject, machine.handle(child("g-1", "y", version=1), T0)).reason is RejectReason.CONFLICT
+    assert rejection(machine, child("g-1", "y", version=1)) is RejectReason.CONFLICT
 
 
 def test_a_childs_proposal_after_the_close_is_late(make: Make) -> None:
     machine = proposed(make("a"), "a")
-    assert only(ev.Reject, machine.handle(child("g-1", "x"), T0)).reason is RejectReason.LATE
+    assert rejection(machine, child("g-1", "x")) is RejectReason.LATE
 
 
-def test_children_cannot_exceed_the_cohort(make: Make) -> None:
+def test_childs_proposal_must_fit_into_the_cohort_and_repeat_no_update(make: Make) -> None:
     plan, _ = FLEET.plan(1, cohort=2)
     machine = make("a", gateways=("g-1",), plan=plan)
     machine.handle(update("a"), T0)
-    assert only(ev.Reject, machine.handle(child("g-1", "x", "y"), T0)).reason is RejectReason.COHORT_FULL
+    assert rejection(machine, child("g-1", "x", "y")) is RejectReason.COHORT_FULL
+    assert rejection(machine, child("g-1", "a")) is RejectReason.CONFLICT
+    assert machine.handle(child("g-1", "x"), T0)[0] == ev.StoreChildProposal(child("g-1", "x"))
+    assert machine.is_full
 
 
 # --- Commit and reveal -----------------------------------------------------------------------------------------------
@@ -484,29 +599,28 @@ def test_reveal_waits_for_child_gateways_included_in_the_commit(make: Make) -> N
     proposed(machine, "a")
     final = commit("a", "x")
     assert kinds(machine.handle(final, T0)) == ["StoreCommit", "RelayCommit", "RelayCommit"]
-    wrong = machine.handle(child_reveal("g-1", 2, commit=final.header), T0)
-    assert only(ev.Reject, wrong).reason is RejectReason.OUT_OF_RANGE
+    assert rejection(machine, child_reveal("g-1", 2, commit=final.header)) is RejectReason.OUT_OF_RANGE
     stranger = machine.handle(child_reveal("g-2", 1, commit=final.header), T0)
     assert only(ev.Reject, stranger).reason is RejectReason.OUT_OF_RANGE
-    instructions = machine.handle(child_reveal("g-1", 1, commit=final.header), T0)
-    assert kinds(instructions) == ["StoreChildReveal", "MakeReveal"]
-    assert only(ev.MakeReveal, instructions).count == 2
-    assert kinds(machine.handle(child_reveal("g-1", 1, commit=final.header), T0)) == ["Confirm"]
-    other = machine.handle(child_reveal("g-1", 1, commit=final.header, version=1), T0)
-    assert only(ev.Reject, other).reason is RejectReason.CONFLICT
+    reveal = child_reveal("g-1", 1, commit=final.header)
+    own = ev.MakeReveal(commit=final, own=(name_of("a/0"),), count=2, work=machine.rules.reveal_work(1))
+    assert machine.handle(reveal, T0) == [ev.StoreChildReveal(reveal), own]
+    assert machine.handle(reveal, T0) == [ev.Confirm(reveal)]
+    assert rejection(machine, child_reveal("g-1", 1, commit=final.header, version=1)) is RejectReason.CONFLICT
 
 
 def test_a_second_commit_is_a_conflict_and_the_first_counts(make: Make) -> None:
     machine = proposed(make("a", "b"), "a", "b")
     machine.handle(commit("a"), T0)
-    assert only(ev.CountRejection, machine.handle(commit("b", version=1), T0)).reason is RejectReason.CONFLICT
+    assert counted(machine.handle(commit("b", version=1), T0)) == (RejectReason.CONFLICT, True)
     assert list(machine.record.own_part()) == [name_of("a/0")]
 
 
 def test_commit_that_does_not_match_the_proposal_is_rejected(make: Make) -> None:
     machine = proposed(make("a"), "a")
-    for bad in (commit("a", "x"), commit("a", gateway="other"), commit("a", proposal=bytes(32))):
-        assert only(ev.CountRejection, machine.handle(bad, T0)).reason is RejectReason.NOT_PROPOSED
+    for misdirected in (commit("a", gateway="other"), commit("a", proposal=bytes(32))):
+        assert counted(machine.handle(misdirected, T0)) == (RejectReason.NOT_PROPOSED, False)
+    assert counted(machine.handle(commit("a", "x"), T0)) == (RejectReason.NOT_PROPOSED, True)
     assert machine.state is RoundState.PROPOSED
 
 
@@ -555,7 +669,10 @@ def test_reveal_receipt_or_proposal_rejection_closes_the_round(make: Make) -> No
     assert machine.handle(receipt("unknown"), T0) == []
     assert kinds(machine.handle(receipt("reveal"), T0)) == ["StoreDone"]
     rejected = proposed(make("a"), "a")
-    assert kinds(rejected.handle(receipt("proposal", RejectReason.LATE), T0)) == ["CountRejection", "StoreDone"]
+    instructions = rejected.handle(receipt("proposal", RejectReason.LATE), T0)
+    assert kinds(instructions) == ["CountRejection", "StoreDone"]
+    assert counted(instructions) == (RejectReason.LATE, False)
+    assert rejected.next_deadline() is None
 
 
 def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> None:
@@ -573,6 +690,110 @@ def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> Non
         assert kinds(machine.handle(TimerFired(), void)) == ["StoreDone"]
         assert machine.next_deadline() is None
         assert kinds(machine.handle(commit("a", version=1), void)) == ["CountRejection"]
+
+
+def assert_aborts(machine: RoundMachine, by: ev.CommitArrived, instructions: list[Any], reason: RejectReason) -> None:
+    """Assert that the machine stores and sends the reason instead of a sum."""
+    assert "MakeReveal" not in kinds(instructions)
+    order = only(ev.MakeRejection, instructions)
+    assert (order.commit, order.reason) == (by, reason)
+    assert machine.handle(revealed(by), T0) == [ev.StoreRejection(by.raw, str(reason), b"reveal"), ev.SendReveal()]
+
+
+def test_commit_below_the_minimum_cohort_aborts_the_round_for_good(make: Make) -> None:
+    machine = proposed(make(*"abc", plan=MASKED), *"abc")
+    instructions = machine.handle(commit("a"), T0)
+    assert counted(instructions) == (RejectReason.BELOW_MINIMUM, True)
+    assert_aborts(machine, commit("a"), instructions, RejectReason.BELOW_MINIMUM)
+    assert kinds(machine.handle(commit(*"abc"), T0)) == ["CountRejection"]
+
+
+def test_commit_with_the_minimum_cohort_is_stored_and_ends_the_retries(make: Make) -> None:
+    machine, final = proposed(make("a", "b", plan=MASKED), "a", "b"), commit("a", "b")
+    store, order = machine.handle(final, T0)
+    assert store == ev.StoreCommit(final.raw)
+    assert isinstance(order, ev.MakeReveal)
+    assert machine.next_deadline() == MASKED.expires + KEPT
+
+
+def test_commit_without_a_proposal_aborts_the_round_only_if_it_names_this_gateway(make: Make) -> None:
+    machine = make("a")
+    assert counted(machine.handle(commit("a", gateway="other"), T0)) == (RejectReason.WRONG_PLAN, False)
+    instructions = machine.handle(commit("a"), T0)
+    assert counted(instructions) == (RejectReason.NOT_PROPOSED, True)
+    assert_aborts(machine, commit("a"), instructions, RejectReason.NOT_PROPOSED)
+
+
+@pytest.fixture
+def parent(make: Make) -> RoundMachine:
+    """A gateway that has proposed the updates x and y of two gateways below. A third one has none."""
+    machine = make(gateways=("g-1", "g-2", "g-3"))
+    for proposal in (child("g-1", "x"), child("g-2", "y"), child("g-3")):
+        machine.handle(proposal, T0)
+    return proposed(machine)
+
+
+def test_childs_reveal_needs_its_proposal_and_this_rounds_commit(parent: RoundMachine) -> None:
+    final = commit("x", "y")
+    assert rejection(parent, child_reveal("g-1", 1, commit=final.header)) is RejectReason.NOT_PROPOSED
+    parent.handle(final, T0)
+    assert rejection(parent, child_reveal("g-1", 1, commit=commit("x").header)) is RejectReason.NOT_PROPOSED
+    assert rejection(parent, child_reveal("stranger", 1, commit=final.header)) is RejectReason.NOT_PROPOSED
+
+
+def test_child_that_rejects_the_commit_aborts_its_parents_round(parent: RoundMachine) -> None:
+    final = commit("x", "y")
+    parent.handle(final, T0)
+    no_sum = replace(child_reveal("g-1", 0, commit=final.header), reason=RejectReason.BELOW_MINIMUM)
+    instructions = parent.handle(no_sum, T0)
+    assert ev.Confirm(no_sum) in instructions
+    assert counted(instructions) == (RejectReason.BELOW_MINIMUM, False)
+    assert_aborts(parent, final, instructions, RejectReason.BELOW_MINIMUM)
+    assert rejection(parent, child_reveal("g-2", 1, commit=final.header)) is RejectReason.LATE
+
+
+def test_restarted_parent_relays_the_commit_only_to_children_that_owe_a_sum(parent: RoundMachine) -> None:
+    assert restarted(parent).resume(T0) == []
+    final = commit("x", "y")
+    parent.handle(final, T0)
+    parent.handle(child_reveal("g-1", 1, commit=final.header), T0)
+    assert restarted(parent).resume(T0) == [ev.RelayCommit("g-2")]
+
+
+def test_restarted_parent_awaits_no_proposal_twice_and_sends_nothing_until_connected(make: Make) -> None:
+    machine = make("a", gateways=("g-1",))
+    machine.handle(child("g-1", "x"), T0)
+    after = restarted(machine, devices="a", gateways=("g-1",))
+    assert "MakeProposal" in kinds(after.handle(update("a"), T0))
+    assert kinds(after.handle(MADE, T0)) == ["StoreProposal"]
+
+
+def test_only_one_reveal_is_stored_and_a_repeated_commit_sends_it_again(make: Make) -> None:
+    machine, final = proposed(make("a"), "a"), commit("a")
+    machine.handle(final, T0)
+    assert machine.handle(final, T0) == []
+    assert machine.handle(revealed(commit()), T0) == []
+    assert machine.handle(revealed(final), T0) == [ev.StoreReveal(b"reveal"), ev.SendReveal()]
+    assert machine.handle(revealed(final), T0) == []
+    assert machine.handle(final, T0) == [ev.SendReveal()]
+
+
+def test_robust_reveal_has_the_work_of_reading_every_update_again(make: Make) -> None:
+    machine = proposed(make(*"abc", plan=changed_plan(PLAN, robust=Robust.MEDIAN)), *"abc")
+    assert only(ev.MakeReveal, machine.handle(commit(*"abc"), T0)).work == 3
+
+
+def test_reconnect_sends_the_reveal_again_and_resets_the_backoff(make: Make) -> None:
+    machine = proposed(make("a"), "a")
+    machine.handle(commit("a"), T0)
+    machine.handle(revealed(commit("a")), T0)
+    assert machine.handle(ev.UpstreamConnected(), T0) == [ev.SendReveal()]
+    assert machine.next_deadline() == T0 + RETRY
+
+
+def test_incomplete_upload_resumes_after_what_the_tier_above_holds(make: Make) -> None:
+    incomplete = replace(receipt("proposal", RejectReason.INCOMPLETE), held=7)
+    assert proposed(make("a"), "a").handle(incomplete, T0) == [ev.ResumeUpload(7)]
 
 
 def test_a_closed_round_never_opens_again(make: Make) -> None:
@@ -599,10 +820,11 @@ def test_the_outcome_of_every_invited_device_is_known(make: Make) -> None:
 
 
 def test_update_excluded_by_the_commit_has_the_outcome_left_out(make: Make) -> None:
-    machine = proposed(make("a", "b"), "a", "b")
-    machine.handle(commit("a"), T0)
+    machine = proposed(make(*"abc"), *"abc")
+    machine.handle(replace(commit("a"), excluded={update("b").header.hex(): "revoked"}), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.ACCEPTED, "")
-    assert machine.outcomes()["b"][0] is DeviceOutcome.LEFT_OUT
+    assert machine.outcomes()["b"] == (DeviceOutcome.LEFT_OUT, "revoked")
+    assert machine.outcomes()["c"] == (DeviceOutcome.LEFT_OUT, "not_proposed")
 
 
 @pytest.mark.parametrize("reason", list(DeclineReason))
@@ -616,6 +838,30 @@ def test_dp_round_outcomes_omit_data_dependent_decline_reasons(make: Make, reaso
     machine = make("a", "b", plan=changed_plan(PLAN, privacy=private))
     machine.handle(declined("a", reason), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.DECLINED, "" if reason in DATA_REASONS else reason)
+
+
+def test_late_starts_count_whole_seconds_from_the_plans_opening(make: Make) -> None:
+    machine = make("a")
+    for name, wait in {"b": 4_999, "c": 5_000, "d": 7_900}.items():
+        machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member=name, state=MemberState.READY), T0 + wait)
+    assert proposed(machine, *"abcd", now=T0 + 9_000).late_starts() == {"c": 5, "d": 7}
+
+
+@pytest.mark.parametrize(("cohort", "wanted"), [(2, 3), (4, 4), (9, 5)])
+def test_devices_that_are_away_are_wanted_only_to_fill_the_cohort(make: Make, cohort: int, wanted: int) -> None:
+    empty = make(plan=masked_plan(2.0, minimum_cohort=cohort))
+    machine = restarted(empty, devices="abc", delayed="c", away={"d": False, "e": False})
+    assert machine.devices.get("c").is_delayed
+    machine.handle(update("a"), T0)
+    assert machine.answers_wanted == wanted
+
+
+def test_decline_fails_the_cohort_only_if_another_device_has_trained(make: Make) -> None:
+    machine = make(*"abc", plan=MASKED)
+    machine.handle(declined("a"), T0)
+    assert machine.failed == {"b", "c"}
+    machine.handle(update("b"), T0)
+    assert machine.failed == {"a", "c"}
 
 
 def test_restart_leaves_stragglers_their_time_if_the_plan_sets_none(make: Make) -> None:

@@ -60,7 +60,7 @@ TABLE: dict[str, tuple[dict[str, Any], int]] = {
 
 
 def situation_of(**given: Any) -> tuple[Plan, SiteProgress]:
-    """Return a plan and a site. ``given`` has the number of each kind of record, and fields of either."""
+    """Return a plan and a site. ``given`` has counts of records, the site's fields, ``share`` and ``seconds``."""
     quorum = Quorum(fraction=0.8, overdue=0.5, share=given.pop("share", 0.0))
     plan = changed_plan(PLAN, quorum=quorum, training=Training(seconds=given.pop("seconds", 10.0)))
     updates = given.get("updates", 0)
