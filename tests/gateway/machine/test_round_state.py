@@ -786,6 +786,7 @@ def test_robust_reveal_has_the_work_of_reading_every_update_again(make: Make) ->
 def test_reconnect_sends_the_reveal_again_and_resets_the_backoff(make: Make) -> None:
     machine = proposed(make("a"), "a")
     machine.handle(commit("a"), T0)
+    assert machine.handle(ev.UpstreamConnected(), T0) == []
     machine.handle(revealed(commit("a")), T0)
     assert machine.handle(ev.UpstreamConnected(), T0) == [ev.SendReveal()]
     assert machine.next_deadline() == T0 + RETRY
