@@ -7,7 +7,7 @@ import contextlib
 import random
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -123,8 +123,8 @@ async def run(
             # On a slow machine, a short run of kills can end before the first round does.
             await task.until(lambda status: status.version > 1)
             await task.ask(Command.ROUND_PAUSE)
-            await task.until(lambda status: status.state not in ("collecting", "stepping", "opening"))
-            await _all_told(own)
+            paused = await task.until(lambda status: status.state == "paused")
+            await _all_told(own, paused.history[-1])
         reading.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await reading
@@ -185,11 +185,19 @@ async def _read_statuses(fleet: LocalFleet, rows: _Rows) -> None:
         await asyncio.sleep(0.5)
 
 
-async def _all_told(rows: _Rows) -> None:
+async def _all_told(rows: _Rows, last: Mapping[str, Any]) -> None:
     """Wait until every device has its results, but not forever: `_compare` reports devices that have none."""
+
+    def is_complete() -> bool:
+        # A device writes its status with a delay, so it may not even list the last round yet.
+        results = [row.get("result") for row in rows.values()]
+        if last["version"] and results.count(f"counted in version {last['version']}") < last["contributors"]:
+            return False
+        return not any(map(_waits, rows.values()))
+
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_PATIENCE):
-            while any(map(_waits, rows.values())):  # noqa: ASYNC110 - other processes tell by a file
+            while not is_complete():  # noqa: ASYNC110 - other processes tell by a file
                 await asyncio.sleep(0.5)
 
 
