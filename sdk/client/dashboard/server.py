@@ -220,7 +220,7 @@ class Dashboard:
         return changes.since(number, page.content(self._devices.with_names(feed.view), now=unix_ms()) | self._fixed)
 
     async def _device_page(self, feed: Feed, request: web.BaseRequest) -> Table:
-        if feed.client.is_away:
+        if await self._feeds.is_away(feed):
             raise _Rejection(HTTPStatus.CONFLICT, "the list is out of date, because the coordinator is offline")
         try:
             return await self._devices.page(feed.client, request.query)
@@ -242,7 +242,7 @@ class Dashboard:
             raise _Rejection(HTTPStatus.BAD_REQUEST, "the request is not a valid command") from error
         if command not in ALLOWED:
             raise _Rejection(HTTPStatus.FORBIDDEN, f"{command} is available only on the command line")
-        if feed.client.is_away:
+        if await self._feeds.is_away(feed):
             # Otherwise the button would wait for the client's whole timeout.
             raise _Rejection(
                 HTTPStatus.CONFLICT, "nothing was sent, because the coordinator is offline. Try again when it is back."

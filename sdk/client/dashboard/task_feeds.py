@@ -26,6 +26,7 @@ class TaskFeeds:
         self.own = Feed(client)
         self._others: dict[str, tuple[Feed, asyncio.Task[None]]] = {}
         self._wanted: set[str] = set()
+        self._attempted: dict[str, asyncio.Event] = {}
 
     def get(self, task: str) -> Feed:
         """Return the feed of a task, or `own` for an empty name.
@@ -44,9 +45,18 @@ class TaskFeeds:
             if task not in names:
                 raise ConfigError(f"the fleet has no task {task}. Its tasks are: {', '.join(names)}")
             feed = Feed(client.for_task(task))
-            self._others[task] = feed, asyncio.create_task(self._follow(task, feed), name=f"dashboard-{task}")
+            attempted = self._attempted[task] = asyncio.Event()
+            following = asyncio.create_task(self._follow(task, feed), name=f"dashboard-{task}")
+            following.add_done_callback(lambda _: attempted.set())
+            self._others[task] = feed, following
         self._wanted.add(task)
         return self._others[task][0]
+
+    async def is_away(self, feed: Feed) -> bool:
+        """Return whether a feed's coordinator is unreachable. A new feed first finishes its attempt to connect."""
+        if feed is not self.own:
+            await self._attempted[feed.client.config.task].wait()
+        return feed.client.is_away
 
     async def close(self) -> None:
         """Close the connections of the other tasks."""
@@ -57,6 +67,7 @@ class TaskFeeds:
 
     async def _follow(self, task: str, feed: Feed) -> None:
         async with feed.client:
+            self._attempted[task].set()
             following = asyncio.create_task(feed.run())
             try:
                 while task in self._wanted and not following.done():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from urllib.parse import urljoin
 
 import pytest
 from fleetfed_testing.chromium import chromium, complaints
@@ -32,6 +33,10 @@ async def test_a_link_shows_another_task_and_buttons_act_on_it(tmp_path: Path, m
             page = await browser.new_page()
             page.set_default_timeout(PATIENCE * 1000)
             problems = complaints(page)
+            # This request starts the task's connection, and must wait for it.
+            devices = urljoin(served.address, "/devices?task=camera")
+            assert (await page.request.get(devices, headers={"X-Token": served.token})).status == 200
+
             await page.goto(served.address)
             await page.get_by_role("link", name="Show camera").click()
             await page.get_by_role("link", name="Show default").wait_for()
