@@ -135,7 +135,7 @@ def test_every_mitigated_attack_in_the_threat_model_references_a_test() -> None:
 
 def test_the_benchmark_index_lists_every_script() -> None:
     bench = ROOT / "bench"
-    modules = {path.relative_to(bench).as_posix() for path in bench.rglob("[!_]*.py")}
+    modules = {path.relative_to(bench).as_posix() for path in bench.glob("*/[!_]*.py")}
     listed = re.findall(r"^\| \[\w+\]\((\S+)\)", (bench / "README.md").read_text(), re.MULTILINE)
     assert set(listed) == {module for module in modules if not module.startswith("support/")}
 

@@ -35,9 +35,9 @@ def test_stored_reveal_result_determines_the_contributors(store: CoordinatorStor
     assert store.exchanges(3)[0].contributors == ()
 
 
-def test_answered_count_includes_outliers_but_not_other_rejections() -> None:
+def test_answered_count_includes_declined_excluded_and_rejected_devices() -> None:
     exchange = replace(EXCHANGE, declined={"busy": 2}, excluded={"revoked": 4}, rejected={"outlier": 8, "late": 16})
-    assert exchange.answered == 1 + 2 + 4 + 8
+    assert exchange.answered == 1 + 2 + 4 + 8 + 16
 
 
 @pytest.mark.parametrize("column", [Packed(), Encoded(BlobRef)], ids=["packed", "encoded"])
