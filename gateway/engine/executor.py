@@ -323,7 +323,7 @@ class InstructionExecutor:
             case ev.DropUpdates(ids):
                 self._with_sum(lambda total: total.drop(self._journal.updates(ids)), updates=len(ids))
             case ev.MakeProposal():
-                # It reads the headers from the journal. Storing it deletes the bodies that `DropUpdates` subtracts.
+                # The headers must be on disk. `DropUpdates` must also finish, since `StoreProposal` deletes its bodies.
                 self._after_queued_work(lambda: self._make_proposal(instruction))
             case ev.StoreProposal():
                 writer.store(rows.proposal_rows(instruction))

@@ -282,7 +282,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return instructions
 
     def _raise_level(self) -> list[ev.Instruction]:
-        """Close the open round later than the gateways below. After a start, it may open before they are known."""
+        """Postpone the open round's deadline if the tree has grown, so that the gateways below close first."""
         rnd = self.round
         level = self.members.level
         if rnd is None or rnd.state is not RoundState.OPEN or level <= rnd.context.level:

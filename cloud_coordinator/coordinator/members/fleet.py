@@ -184,7 +184,7 @@ class KnownFleet:
             offsets.add(index.clock_offsets)
         if len(offsets) < _JURY:
             return ""
-        # This is the usual case. It needs no median, whose search one absurd offset makes slow.
+        # Check the usual case first, because one extreme offset slows the search for the median.
         if 2 * _count_near(offsets, 0) > len(offsets):
             return ""
         middle = offsets.at(len(offsets) // 2)
