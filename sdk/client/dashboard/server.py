@@ -215,6 +215,8 @@ class Dashboard:
             raise _Rejection(HTTPStatus.NOT_FOUND, "this page does not exist")
         except _Rejection as rejection:
             return _response(json.dumps({"error": rejection.why}), _JSON, rejection.status)
+        except (RejectedError, NoAnswerError) as error:
+            return _response(json.dumps({"error": str(error)}), _JSON, HTTPStatus.CONFLICT)
 
     def _changes_since(self, changes: Changes, feed: Feed, number: int) -> str:
         return changes.since(number, page.content(self._devices.with_names(feed.view), now=unix_ms()) | self._fixed)
@@ -222,10 +224,7 @@ class Dashboard:
     async def _device_page(self, feed: Feed, request: web.BaseRequest) -> Table:
         if await self._feeds.is_away(feed):
             raise _Rejection(HTTPStatus.CONFLICT, "the list is out of date, because the coordinator is offline")
-        try:
-            return await self._devices.page(feed.client, request.query)
-        except (RejectedError, NoAnswerError) as error:
-            raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
+        return await self._devices.page(feed.client, request.query)
 
     async def _command(self, feed: Feed, request: web.BaseRequest) -> Table:
         """Send a command of the page's buttons to the coordinator, and return its answer."""
@@ -247,10 +246,7 @@ class Dashboard:
             raise _Rejection(
                 HTTPStatus.CONFLICT, "nothing was sent, because the coordinator is offline. Try again when it is back."
             )
-        try:
-            result = await feed.client.request(command, arguments)
-        except (RejectedError, NoAnswerError) as error:
-            raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
+        result = await feed.client.request(command, arguments)
         feed.refresh()
         return result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.sdk.client.control import ControlClient
@@ -15,6 +16,15 @@ _UNWATCHED: Final = 30.0
 """Seconds without a request until a task's connection is closed. It occupies one of the operator's slots."""
 
 
+@dataclass(frozen=True, slots=True)
+class _OtherTask:
+    """A feed with its own connection; ``attempted`` is set when it has connected or failed to."""
+
+    feed: Feed
+    following: asyncio.Task[None]
+    attempted: asyncio.Event
+
+
 class TaskFeeds:
     """The feed of a client's own task, and those of other tasks while they are in demand.
 
@@ -24,9 +34,8 @@ class TaskFeeds:
 
     def __init__(self, client: ControlClient) -> None:
         self.own = Feed(client)
-        self._others: dict[str, tuple[Feed, asyncio.Task[None]]] = {}
+        self._others: dict[str, _OtherTask] = {}
         self._wanted: set[str] = set()
-        self._attempted: dict[str, asyncio.Event] = {}
 
     def get(self, task: str) -> Feed:
         """Return the feed of a task, or `own` for an empty name.
@@ -37,37 +46,44 @@ class TaskFeeds:
         """
         if task in ("", self.own.view.task):
             return self.own
-        if task in self._others and self._others[task][1].done():
-            self._others.pop(task)[1].result()
+        if task in self._others and self._others[task].following.done():
+            self._others.pop(task).following.result()
         if task not in self._others:
             client = self.own.client
             names = (DEFAULT, *(client.coordinator.tasks if client.coordinator else ()))
             if task not in names:
                 raise ConfigError(f"the fleet has no task {task}. Its tasks are: {', '.join(names)}")
             feed = Feed(client.for_task(task))
-            attempted = self._attempted[task] = asyncio.Event()
-            following = asyncio.create_task(self._follow(task, feed), name=f"dashboard-{task}")
+            attempted = asyncio.Event()
+            following = asyncio.create_task(self._follow(task, feed, attempted), name=f"dashboard-{task}")
             following.add_done_callback(lambda _: attempted.set())
-            self._others[task] = feed, following
+            self._others[task] = _OtherTask(feed, following, attempted)
         self._wanted.add(task)
-        return self._others[task][0]
+        return self._others[task].feed
 
     async def is_away(self, feed: Feed) -> bool:
-        """Return whether a feed's coordinator is unreachable. A new feed first finishes its attempt to connect."""
-        if feed is not self.own:
-            await self._attempted[feed.client.config.task].wait()
+        """Return whether a feed's coordinator is unreachable. A new feed first finishes its attempt to connect.
+
+        Raises:
+            NoAnswerError: That attempt has failed.
+        """
+        other = self._others.get(feed.view.task)
+        if other is not None:
+            await other.attempted.wait()
+            if other.following.done():
+                other.following.result()
         return feed.client.is_away
 
     async def close(self) -> None:
         """Close the connections of the other tasks."""
-        running = [each for _, each in self._others.values()]
+        running = [each.following for each in self._others.values()]
         for each in running:
             each.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
-    async def _follow(self, task: str, feed: Feed) -> None:
+    async def _follow(self, task: str, feed: Feed, attempted: asyncio.Event) -> None:
         async with feed.client:
-            self._attempted[task].set()
+            attempted.set()
             following = asyncio.create_task(feed.run())
             try:
                 while task in self._wanted and not following.done():
