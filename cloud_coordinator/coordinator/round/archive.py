@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import own_message, si
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.replies import PrivacyStatement
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import KeyId, MessageKind
 from fleetfed.shared.wire.messages import Outcome, RoundEnd
 from fleetfed.shared.wire.results import Results, RoundResult, latest
@@ -51,7 +52,8 @@ class RoundArchive:
         progress = self.fleet.progress
         reported = progress.expected if progress.round == number else 0
         # Gateways rarely report the last moment of a round; their proposals are complete.
-        found = record.report | {"expected": max(reported, sum(each.answered for each in exchanges))}
+        answered = min(sum(each.answered for each in exchanges), limits.MAX_TALLY)
+        found = record.report | {"expected": max(reported, answered)}
         if record.outcome == Outcome.ABORTED:
             row = history_row(replace(record, report=found))
             # The run has a problem at this point only if the round's sum could not be applied.

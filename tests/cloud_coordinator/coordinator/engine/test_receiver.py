@@ -137,7 +137,9 @@ async def test_out_of_range_counts_are_rejected_and_large_totals_capped(round_: 
     for gateway in (round_.north, round_.south):
         await round_.world.deliver(gateway.name, Verb.REVEAL, round_.reveal(gateway))
     assert round_.world.end().version == 2
-    assert round_.world.store.rounds(limit=2)[-1].report["declined"] == {"busy": limits.MAX_TALLY}
+    report = round_.world.store.rounds(limit=2)[-1].report
+    assert report["declined"] == {"busy": limits.MAX_TALLY}
+    assert report["expected"] == limits.MAX_TALLY
 
 
 async def test_huge_device_counts_do_not_break_the_status(round_: Open) -> None:
