@@ -6,9 +6,17 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
 from fleetfed.shared.errors import CorruptStateError
 from fleetfed.shared.system.fatal import database_error
+
+_STORAGE_CLASSES: Final = {
+    "BLOB": "'blob'",
+    **dict.fromkeys(("TEXT", "VARCHAR"), "'text'"),
+    **dict.fromkeys(("INTEGER", "BIGINT", "REAL", "FLOAT"), "'integer', 'real'"),
+}
+"""The valid results of ``typeof`` for each declared column type, as an SQL list."""
 
 
 class WrongSchemaError(CorruptStateError):
@@ -52,9 +60,7 @@ def open_database(
             # WAL mode comes last, because it fixes the page size of a new file.
             for pragma in ("synchronous = FULL", *pragmas, "journal_mode = WAL"):
                 connection.execute(f"PRAGMA {pragma}")
-            (integrity,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
-            if integrity != "ok":
-                raise CorruptStateError(integrity, path)
+            check_integrity(connection, path)
             with transaction(connection):
                 (found,) = connection.execute("PRAGMA user_version").fetchone()
                 if found not in (0, version):
@@ -67,6 +73,35 @@ def open_database(
             raise database_error(error, path) from error
         opened.pop_all()
     return connection
+
+
+def check_integrity(connection: sqlite3.Connection, path: Path) -> None:
+    """Check a database's structure and the type of every value.
+
+    Raises:
+        StorageError: The file cannot be read. This is a `CorruptStateError` if a check fails.
+    """
+    with storage_errors(path):
+        (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+        if found != "ok":
+            raise CorruptStateError(f"the database failed its integrity check: {found}", path)
+        # One flipped bit turns a blob into a string. SQLite's check finds that only in STRICT tables.
+        for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+            if _has_wrong_type(connection, table):
+                raise CorruptStateError(f"table {table} has a value that does not match its column's type", path)
+
+
+def _has_wrong_type(connection: sqlite3.Connection, table: str) -> bool:
+    conditions = []
+    for column, declared in connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,)):
+        without_length = declared.partition("(")[0]
+        valid = _STORAGE_CLASSES.get(without_length)
+        if valid:
+            conditions.append(f"""typeof("{column}") NOT IN ('null', {valid})""")
+    if not conditions:
+        return False
+    query = f'SELECT 1 FROM "{table}" WHERE {" OR ".join(conditions)} LIMIT 1'  # noqa: S608 - names from the schema
+    return bool(connection.execute(query).fetchall())
 
 
 def add_missing(connection: sqlite3.Connection, schema: str) -> None:

@@ -13,6 +13,7 @@ Opening a database with an older schema backs it up and migrates it (`migration`
 from __future__ import annotations
 
 import logging
+import sqlite3
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -46,6 +47,7 @@ from fleetfed.shared.errors import (
     UnreadableStateError,
 )
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.system.database import check_integrity
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, KeyId, MessageId, SignedHeader, decode_message, parse_header
@@ -68,7 +70,6 @@ ALIVE: Final = (
     "SET tcp_user_timeout = 50000"
 )
 """Settings that make PostgreSQL release the lock of a machine that disappeared within a minute."""
-_CHECK: Final = "PRAGMA integrity_check(1)"
 _BUSY: Final = 5_000
 _BUSY_SHORT: Final = 200
 """Milliseconds to wait for another program that has locked the database."""
@@ -244,8 +245,9 @@ class CoordinatorStore:
             try:
                 self._connection: Connection = self._engine.connect()
                 opened.callback(self._connection.close)
-                if self._file and (found := self._connection.exec_driver_sql(_CHECK).scalar()) != "ok":
-                    raise CorruptStateError(f"the database failed its integrity check: {found}", self._file)
+                driver = self._connection.connection.driver_connection
+                if self._file and isinstance(driver, sqlite3.Connection):
+                    check_integrity(driver, self._file)
                 self._prepare_schema(
                     back_up or (lambda old: copy_if_older(url, blobs.root.with_name(f"schema-{old}.db")))
                 )

@@ -38,6 +38,22 @@ def test_another_schema_version_is_rejected(tmp_path: Path) -> None:
         open_database(tmp_path / "items.db", schema=SCHEMA, version=1)
 
 
+@pytest.mark.parametrize(
+    ("declared", "valid", "corrupt"),
+    [("BLOB", b"a", "a"), ("BLOB", b"", 0), ("VARCHAR(8)", "a", b"a"), ("BIGINT", 1, "a"), ("REAL", 0.5, b"a")],
+)
+def test_value_of_another_type_than_its_column_is_corruption(
+    tmp_path: Path, declared: str, valid: object, corrupt: object
+) -> None:
+    path, schema = tmp_path / "items.db", f'CREATE TABLE item (name TEXT, "commit" {declared}, untyped);'
+    with closing(open_database(path, schema=schema, version=1)) as database:
+        database.execute("INSERT INTO item VALUES (NULL, ?, ?)", (valid, corrupt))
+    with closing(open_database(path, schema=schema, version=1)) as database:
+        database.execute("INSERT INTO item VALUES ('b', ?, NULL)", (corrupt,))
+    with pytest.raises(CorruptStateError, match=r"items\.db is corrupt: table item"):
+        open_database(path, schema=schema, version=1)
+
+
 def test_database_corruption_errors_include_the_file_name(tmp_path: Path) -> None:
     path = tmp_path / "items.db"
     with pytest.raises(CorruptStateError, match=r"items\.db is corrupt: no such table"):

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     History,
     Origin,
 )
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.envelope import MessageId
 from tests.cloud_coordinator.coordinator.storage.records import EXCHANGE, MEMBER, ROUND, VERSION
@@ -33,6 +33,18 @@ def reopened(store: CoordinatorStore, url: str, blobs: BlobStore) -> Coordinator
     """What another process finds after this one."""
     store.close()
     return CoordinatorStore(url, blobs)
+
+
+def test_bit_flip_that_turns_a_document_into_a_string_is_corruption(tmp_path: Path, blobs: BlobStore) -> None:
+    file = tmp_path / "flipped.db"
+    with closing(CoordinatorStore(f"sqlite:///{file}", blobs)) as store:
+        store.put_document("note", b"content")
+    data = bytearray(file.read_bytes())
+    # A record's header ends with the type of its last column: even for a blob, odd for a string.
+    data[data.index(b"notecontent") - 1] ^= 1
+    file.write_bytes(data)
+    with pytest.raises(CorruptStateError, match=r"flipped\.db is corrupt: table documents"):
+        CoordinatorStore(f"sqlite:///{file}", blobs)
 
 
 def test_records_are_unchanged_after_reopening_the_store(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
