@@ -45,7 +45,7 @@ _OTHER_FILES: Final = {
         r"authority/(issuers|moves|revocations)\.bin",
         rf"authority/inventory(-{NAME})?\.toml",
     ),
-    "coordinator": (r"identity/trust/(snapshot|timestamp)\.key", _MODEL, r"model\.card", _VALIDATION),
+    "coordinator": (r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key", _MODEL, r"model\.card", _VALIDATION),
     "operator": (rf"identity/tls/slots/{NAME}\.pem",),
 }
 
