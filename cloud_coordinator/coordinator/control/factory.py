@@ -92,6 +92,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         logins=JsonLogins(coordinator.context),
         rounds=RoundCommands(
             defaults=config.rounds,
+            policy=lambda: coordinator.context.verifier.policy,
             machine=machine,
             store=store,
             versions=versions,

@@ -38,6 +38,7 @@ from fleetfed.shared.control.replies import (
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.policy import Policy
 
 _MAX_IDS: Final = 1000
 """The number of ids of maximum length that fit into one response."""
@@ -62,9 +63,11 @@ class RoundCommands:
 
     Attributes:
         defaults: The configured settings of rounds.
+        policy: Returns the active policy. Settings are raised to it, except those that a command names.
     """
 
     defaults: RoundConfig
+    policy: Callable[[], Policy]
     machine: CoordinatorMachine
     store: CoordinatorStore
     versions: Versions
@@ -131,7 +134,7 @@ class RoundCommands:
 
     async def _request(self, event: events.MeasurementRequested) -> Callable[[], EvaluationStarted]:
         machine = self.machine
-        await self._check_plan(event.apply(machine.run.config), event)
+        await self._check_plan(event.apply(machine.run.config.raised_to(self.policy())), event)
         if machine.run.measurement:
             raise CommandError(
                 "round_open", "an evaluation is in progress. Wait for it to finish, or run `fleetfed round abort`."
@@ -152,7 +155,7 @@ class RoundCommands:
     async def resume(self) -> Callable[[], RunSummary]:
         """Continue paused rounds."""
         self._check_paused()
-        await self._check_plan(self.machine.run.config)
+        await self._check_plan(self.machine.run.config.raised_to(self.policy()))
         # The rounds may have been resumed during the check.
         self._check_paused()
         return lambda: self._apply(events.ResumeRequested())
@@ -192,7 +195,7 @@ class RoundCommands:
         if isinstance(deadline, int | float) and deadline >= self.defaults.expires:
             # The configured expiry belongs to a shorter deadline.
             overrides = {"expires": 0.0, **overrides}
-        table = config.merge(RoundConfig, to_table(self.defaults), overrides)
+        table = config.merge(RoundConfig, to_table(self.defaults.raised_to(self.policy())), overrides)
         return config.build(RoundConfig, table, where="round start")
 
     async def _check_plan(self, settings: RoundConfig, request: events.MeasurementRequested | None = None) -> None:

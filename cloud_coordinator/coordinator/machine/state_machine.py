@@ -9,6 +9,7 @@ restart therefore needs only the database: create `CoordinatorMachine` from it, 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import ClassVar, Final, assert_never
 
@@ -64,6 +65,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire.metric import Best, Score
 
 _RETRY_FIRST: Final = 1_000
@@ -94,6 +96,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         score: The score of the last of them, or None if it was not measured.
         round_: The open round.
         closed: When the last round of this run ended, in unix milliseconds, or 0.
+        policy: Returns the active policy.
 
     Attributes:
         measurement_requested: When the last measurement was asked for, in unix milliseconds, or 0.
@@ -122,6 +125,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         score: Score | None = None,
         round_: Round | None = None,
         closed: int = 0,
+        policy: Callable[[], Policy] = lambda: UNRESTRICTED,
     ) -> None:
         self.run = run
         self.round = round_
@@ -134,6 +138,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._requirement = DeviceRequirement()
         self._has_model = has_model
         self._score = score
+        self._policy = policy
         self._not_before = closed + round(run.config.interval * 1000) if closed else 0
         self._waiting_since = closed
         self._failures = 0
@@ -315,15 +320,26 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Enter the state between rounds; open the next round if the fleet is ready and the interval is over."""
         self.round = None
         self.state = self._idle_state()
+        stored = self._follow_policy()
         self._adjust_for_clock_change(now)
         self._update_requirement(now)
         if self.state is not State.WAITING or now < self._opens_at or not self._fleet_is_ready():
-            return [PublishStatus()]
+            return [*stored, PublishStatus()]
         self.state = State.OPENING
         self.last_round += 1
         asked = self.run.measurement
         config = asked.apply(self.run.config) if asked else self.run.config
-        return [OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=asked)]
+        return [*stored, OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=asked)]
+
+    def _follow_policy(self) -> list[Instruction]:
+        """Raise the settings before a round. An open round keeps its own, because a restart restores it from them."""
+        if self.state is not State.WAITING:
+            return []
+        config = self.run.config.raised_to(self._policy())
+        if config == self.run.config:
+            return []
+        self.run = replace(self.run, config=config)
+        return [StoreRun()]
 
     def _stay_or_idle(self, now: int) -> list[Instruction]:
         """Continue an open round; without one, do what the operator's request now asks for."""

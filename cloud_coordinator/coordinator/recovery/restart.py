@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
@@ -9,11 +11,17 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.metric import Score
 
 
 def restore_machine(
-    store: CoordinatorStore, active: ActiveRound, *, latest: VersionRecord | None, defaults: RoundConfig
+    store: CoordinatorStore,
+    active: ActiveRound,
+    *,
+    latest: VersionRecord | None,
+    defaults: RoundConfig,
+    policy: Callable[[], Policy],
 ) -> CoordinatorMachine:
     """Return the state machine as the last transaction left it.
 
@@ -22,6 +30,7 @@ def restore_machine(
         active: Receives the open round, if there is one.
         latest: The latest model version.
         defaults: The configuration of rounds until an operator chooses one.
+        policy: Returns the active policy.
 
     Raises:
         StorageError: The stored state is corrupt.
@@ -50,6 +59,7 @@ def restore_machine(
         score=_latest_score(of_this_run, latest),
         round_=round_,
         closed=_last_training_closed(of_this_run),
+        policy=policy,
     )
 
 

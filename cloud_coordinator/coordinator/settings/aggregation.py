@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Range
-from fleetfed.shared.trust.policy import MINIMUM_COHORT, WEIGHT_CAP
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, WEIGHT_CAP, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Mode, Robust
 from fleetfed.shared.wire.privacy import Mechanism
@@ -89,6 +89,12 @@ class SecureConfig(_Aggregation):
         """Return the maximum size in bytes of a sketched update of a model, or 0 if updates are not sketched."""
         return default_budget(parameters) if self.update_bytes is None else self.update_bytes
 
+    def raised_to(self, policy: Policy) -> SecureConfig:
+        """Return these settings with at least the policy's minimum cohort and owners."""
+        owners = max(self.minimum_owners, policy.minimum_owners)
+        cohort = max(self.minimum_cohort, policy.minimum_cohort, owners)
+        return replace(self, minimum_cohort=cohort, minimum_owners=owners)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlainConfig(_Aggregation):
@@ -107,6 +113,12 @@ class PlainConfig(_Aggregation):
     def update_budget(self, parameters: int) -> int:
         """Return 0, because plain updates are compressed and never sketched."""
         return 0
+
+    def raised_to(self, policy: Policy) -> AggregationConfig:
+        """Return these settings if the policy allows plain rounds, or else secure ones with its minimum cohort."""
+        if Mode.PLAIN in policy.modes:
+            return self
+        return SecureConfig(weight_cap=self.weight_cap, robust=self.robust, minimum_cohort=2).raised_to(policy)
 
 
 AggregationConfig: TypeAlias = SecureConfig | PlainConfig

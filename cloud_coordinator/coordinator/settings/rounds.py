@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
 from fleetfed.cloud_coordinator.coordinator.settings.aggregation import AggregationConfig, SecureConfig
@@ -10,6 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfi
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Fraction
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Robust, TrainingFor
@@ -183,6 +184,14 @@ class RoundConfig:
     def reports_own_metric(self) -> bool:
         """Whether each update reports the model's own metric. A privacy budget covers only counts."""
         return self.privacy is None
+
+    def raised_to(self, policy: Policy) -> RoundConfig:
+        """Return these settings with the masks and the minimum cohort that the policy requires. Nothing is lowered."""
+        try:
+            return replace(self, aggregation=self.aggregation.raised_to(policy))
+        except ConfigError:
+            # The cohort cap is too low. The check of the plan tells the operator what the policy requires.
+            return self
 
     def narrow_lane_budget(self, parameters: int) -> int:
         """Return the size limit in bytes of an update whose lanes hold only the likely sum, or 0 for full lanes.

@@ -127,15 +127,18 @@ async def test_start_that_violates_the_policy_is_rejected(world: World, north: S
     world.coordinator.context.verifier.policy = replace(
         UNRESTRICTED, version=7, modes=(Mode.SECURE,), minimum_cohort=20
     )
-    for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SECURE, "minimum_cohort is 5")):
+    for weak, words in (
+        ({"mode": "plain"}, "mode plain is not allowed"),
+        ({"minimum_cohort": 5}, "minimum_cohort is 5"),
+    ):
         before = facts(world)
-        answer = await world.ask(Command.ROUND_START, aggregation={"mode": mode})
+        answer = await world.ask(Command.ROUND_START, aggregation=weak)
         assert answer.error == "below_policy"
         assert words in answer.detail
         assert "every device would decline" in answer.detail
         assert facts(world) == before
-        assert (await world.ask(Command.ROUND_CHECK, aggregation={"mode": mode})).error == "below_policy"
-    answer = await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 20})
+        assert (await world.ask(Command.ROUND_CHECK, aggregation=weak)).error == "below_policy"
+    answer = await world.ask(Command.ROUND_START)
     assert answer.error == ""
     assert "a version needs minimum_cohort = 20" in answer.result["waiting_for"]
     await world.join(ScriptedGateway(world.fleet, "south", [f"s-{number}" for number in range(20)]))
@@ -143,16 +146,48 @@ async def test_start_that_violates_the_policy_is_rejected(world: World, north: S
     assert north.name == "north"
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
+    world: World, north: ScriptedGateway, is_paused: bool
+) -> None:
+    await world.ask(Command.ROUND_START, rounds=2)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, modes=(Mode.SECURE,), minimum_cohort=3)
+    if is_paused:
+        await world.ask(Command.ROUND_PAUSE)
+    await world.run_round(north)
+    if is_paused:
+        assert (await world.ask(Command.ROUND_RESUME)).error == ""
+    secure = world.plan()[0].secure
+    assert secure is not None
+    assert secure.minimum_cohort == 3
+    await world.restart()
+    await world.join(north)
+    await world.run_round(north)
+    status = (await world.ask(Command.ROUND_STATUS)).result
+    assert [(row["mode"], row["version"]) for row in status["history"]] == [("plain", 2), ("secure", 3)]
+    assert (status["settings"]["aggregation"]["mode"], status["settings"]["aggregation"]["weight_cap"]) == (
+        "secure",
+        50,
+    )
+
+
+async def test_policy_of_plain_rounds_never_removes_the_masks_of_a_run(world: World, north: ScriptedGateway) -> None:
+    await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 3})
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, modes=(Mode.PLAIN,))
+    await world.run_round(north)
+    assert state(world) is State.PAUSED
+
+
 async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SECURE,))
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=8, weight_cap=1)
     await world.run_round(north)
     assert state(world) is State.PAUSED
     assert world.store.rounds(limit=1)[0].number == 1
     await world.restart()
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert status["state"] == "paused"
-    assert "mode plain is not allowed" in status["waiting_for"]
+    assert "weight_cap is 50" in status["waiting_for"]
     assert status["round"] == 1
     world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=9)
     await world.join(north)

@@ -17,7 +17,7 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.metadata import TrustSet
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import parse_header
-from fleetfed.shared.wire.messages import Command, Mode, Outcome
+from fleetfed.shared.wire.messages import Command, Outcome
 from fleetfed.shared.wire.topics import Broadcast
 
 
@@ -84,7 +84,7 @@ async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> N
     assert world.plan()[0].policy == 7
     # The settings do not keep this one: no such round is opened.
     await world.run_round(north)
-    trusting.owners.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SECURE,))
+    trusting.owners.policy = replace(UNRESTRICTED, version=8, weight_cap=1)
     trusting.owners.next("targets")
     await world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())
     rejected = await world.ask(Command.ROUND_START, rounds=1)
