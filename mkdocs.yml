@@ -80,6 +80,7 @@ nav:
       - tutorials/from-flower.md
   - How-to guides:
       - Deploy:
+          - how-to/one-machine.md
           - how-to/ansible.md
           - how-to/containers.md
           - how-to/set-up.md

@@ -24,7 +24,7 @@ _SECTIONS: Final = {
         "bench": (".bench:bench", "Reproduce a paper's experiments in a simulated fleet."),
     },
     "Set up": {
-        "init": (".init:init", "Create a fleet, and print what to run on each server."),
+        "init": (".init.command:init", "Create a fleet, on this machine or on two servers."),
         "invite": (".invite:invite", "Invite a device, a site's gateway or an operator."),
         "join": (".app:join", "Make this machine a member, with an invitation."),
         "members": (".members:members", "List every identity, connected or not."),

@@ -15,6 +15,10 @@ from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system.logs import FORMATS, LEVELS
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
 
+_SECURE = """\
+mode = "secure"                # secure aggregation; "plain" needs a policy that allows it, and no key below
+minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not below the policy"""
+_PLAIN = 'mode = "plain"                 # updates are not masked, until the policy requires it'
 TEMPLATE = """\
 # Configuration of the FleetFed coordinator. Relative paths are resolved against this file's directory.
 # Commented-out lines show the default or an example.
@@ -50,8 +54,7 @@ deadline = 600.0               # seconds until gateways close a round
 
 [rounds.aggregation]
 # weight_cap = 1000            # most examples that count toward a device's weight; 1 for equal weights
-mode = "secure"                # secure aggregation; "plain" needs a policy that allows it, and no key below
-minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not below the policy
+{aggregation}
 # update_bytes = 40_000        # size limit of a masked update and of a patch; 0 turns the count sketch off
 
 [rounds.training]
@@ -118,14 +121,20 @@ def init(
     operator = config_path.with_name("operator.toml")
     if config_path.exists():
         raise CommandFailedError(f"{config_path} already exists and will not be overwritten")
-    cohort, prefixes = _minimum_cohort(config_path.parent / identity), ""
+    aggregation = _aggregation(config_path.parent / identity)
+    prefixes = ""
     for setting, prefix in (("topic_prefix", topic_prefix), ("client_id_prefix", client_id_prefix)):
         check_prefix(prefix, setting)
         prefixes += f'{setting} = "{prefix}"\n' if prefix else ""
     # JSON strings are valid TOML strings.
     quoted = partial(json.dumps, ensure_ascii=False)
     text = TEMPLATE.format(
-        identity=quoted(identity), host=quoted(host), port=port, prefixes=prefixes, model=quoted(model), cohort=cohort
+        identity=quoted(identity),
+        host=quoted(host),
+        port=port,
+        prefixes=prefixes,
+        model=quoted(model),
+        aggregation=aggregation,
     )
     config.build(CoordinatorConfig, tomllib.loads(text), where=str(config_path), base=config_path.parent)
     config_path.parent.mkdir(parents=True, exist_ok=True)
@@ -146,17 +155,21 @@ def init(
     print(f"\nNext: edit {config_path}, then: fleetfed coordinator run --config {config_path}")
 
 
-def _minimum_cohort(identity: Path) -> int:
-    """Return the smallest cohort that the policy in an identity directory allows; the default if there is none yet."""
+def _aggregation(identity: Path) -> str:
+    """Return the settings that meet the policy in an identity directory; the defaults if there is none yet."""
     from fleetfed.shared.trust import files, policy
     from fleetfed.shared.trust.identity import Identity
     from fleetfed.shared.wire import codec
+    from fleetfed.shared.wire.messages import Mode
     from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
 
     if not identity.is_dir():
-        return policy.MINIMUM_COHORT
+        return _SECURE.format(cohort=policy.MINIMUM_COHORT)
     text = codec.decode(TrustBundle, Identity.load(identity).bundle, limit=MAX_BUNDLE).files[files.POLICY].decode()
-    return max(2, files.parse_policy(text).minimum_cohort)
+    signed = files.parse_policy(text)
+    if Mode.SECURE not in signed.modes:
+        return _PLAIN
+    return _SECURE.format(cohort=max(2, signed.minimum_cohort))
 
 
 @coordinator.command(epilog=output.example("fleetfed coordinator run --config coordinator.toml"))

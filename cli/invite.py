@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import base64
+import dataclasses
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -14,6 +14,7 @@ from click.core import ParameterSource
 
 from fleetfed.cli import exits, output
 from fleetfed.cli.control import config_option
+from fleetfed.cli.keys_policy import warn_of_plain_rounds
 from fleetfed.cli.keys_trust import print_missing
 from fleetfed.cli.members import needs_keys, require_keyring, revoke_members
 from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
@@ -39,9 +40,8 @@ from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.trust.admission import label_of
-from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.wire.enrollment import SPENT_ALL
-from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, InviteDevices, ListEnrollments
+from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, ListEnrollments
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _UNITS: Final = {"s": 1000, "m": 60_000, "h": DAY // 24, "d": DAY}
@@ -130,20 +130,14 @@ def device(
     endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None
     hub, now = Hub(config), unix_ms()
     keyring = require_keyring(directory, hub, "inviting a device")
-    owners = owners_of(keyring)
-    root = owners.roots[-1]
     secret, grant = admissions.invite(keyring, site=site, owner=owner, device=name, now=now)
-    token = endorsed.bind(secret) if endorsed else base64.urlsafe_b64encode(secret).decode().rstrip("=")
-    wanted = InviteDevices(grant=grant, uses=count, lifetime=expires, spent=spent, root=root, bundle=owners.bundle())
-    hub.ask(wanted, keyring.signing_key)
-    text = Invitation(
-        fleet=keyring.fleet,
-        ca=pin(hub.ca),
-        expires=now + expires,
-        hub=hub_url(host, hub_address(hub.url)[1]) if host else hub.url,
-        token=token,
-        root=pin(keyring.authority_key, root),
-    ).to_text()
+    invitation = hub.invite(keyring, secret, grant, uses=count, lifetime=expires, spent=spent, now=now)
+    if endorsed:
+        invitation = dataclasses.replace(invitation, token=endorsed.bind(secret))
+    if host:
+        invitation = dataclasses.replace(invitation, hub=hub_url(host, hub_address(hub.url)[1]))
+    text = invitation.to_text()
+    warn_of_plain_rounds(owners_of(keyring).policy)
     label = label_of(grant.number)
     if as_json:
         output.print_json({"invitation": text, "label": label, "site": grant.site, "expires": now + expires})
@@ -242,7 +236,7 @@ def coordinator(
 
 
 @invite.command(epilog=output.example("fleetfed invite hub --hub hub.example.org"))
-@hub_options
+@hub_options(required=True)
 @_file_options
 def hub(
     hosts: tuple[str, ...],

@@ -18,10 +18,13 @@ from fleetfed.cloud_coordinator.authority.keys.policy import with_model, with_se
 from fleetfed.cloud_coordinator.authority.keys.provision import provision_identities
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import OtherCards, Policy
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, OtherCards, Policy, masking_warning
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.messages import Mode
 
 
 @click.group(epilog=output.example("fleetfed keys policy show", "fleetfed keys policy set minimum_cohort=20"))
@@ -65,7 +68,8 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
     The change is signed with the available keys. Run `fleetfed keys policy show` to list the settings, and see
     docs/reference/trust.md for what each one protects.
 
-    Devices reject plans that are weaker than the policy, so tighten the coordinator's configuration first.
+    Devices reject plans that are weaker than the policy. The coordinator follows stricter modes, minimum_cohort and
+    minimum_owners. For any other setting, tighten its configuration first.
     """
     keyring, owners = open_owners(directory)
     if len(changes) == 1 and "=" not in changes[0]:
@@ -75,7 +79,64 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
             raise ConfigError(f"cannot read {changes[0]}: {error}. Specify a policy file or NAME=VALUE.") from error
     else:
         wanted = with_settings(owners.next_policy, changes)
+    warn_of_plain_rounds(wanted)
     return _sign(keyring, owners, wanted, keys, operator, as_json)
+
+
+@policy.command(epilog=output.example("fleetfed keys policy require-masks"))
+@click.option(
+    "--minimum-cohort",
+    type=click.IntRange(2, limits.MAX_COHORT),
+    help=f"Minimum number of devices in a secure sum.  [default: the policy's, or {MINIMUM_COHORT} if that is 1]",
+)
+@key_option
+@_publish_option
+@key_directory_option
+@output.json_option
+def require_masks(
+    minimum_cohort: int | None, keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool
+) -> int:
+    """Turn secure aggregation on, and forbid plain rounds.
+
+    The coordinator follows from its next round. The command changes nothing if a site has fewer devices than the
+    minimum cohort, because that site could no longer train.
+    """
+    keyring, owners = open_owners(directory)
+    before = owners.next_policy
+    if minimum_cohort is None:
+        minimum_cohort = MINIMUM_COHORT if before.minimum_cohort == 1 else before.minimum_cohort
+    if minimum_cohort < before.minimum_cohort:
+        raise ConfigError(
+            f"--minimum-cohort is {minimum_cohort}, but the policy already requires {before.minimum_cohort}. To lower "
+            "it, use `fleetfed keys policy set`"
+        )
+    operator = operator_of_fleet(operator, keyring.fleet)
+    if operator is None:
+        raise ConfigError("cannot count the fleet's devices without its operator.toml. Specify it with --config")
+    _require_devices(operator, minimum_cohort)
+    wanted = dataclasses.replace(before, modes=(Mode.SECURE,), minimum_cohort=minimum_cohort)
+    return _sign(keyring, owners, wanted, keys, operator, as_json, must_publish=True)
+
+
+def _require_devices(operator: Path, cohort: int) -> None:
+    from fleetfed.sdk.client.site_sizes import count_sites
+
+    sites = count_sites(operator)
+    problems = [str(each) for each in sites if each.devices < cohort]
+    if not sites:
+        problems.append("the fleet has none")
+    if problems:
+        raise CommandFailedError(
+            f"masks need {cohort} available devices per site, but {', and '.join(problems)}. Nothing has changed. "
+            "See `fleetfed fleet devices`, and add devices with `fleetfed invite device`"
+        )
+
+
+def warn_of_plain_rounds(policy: Policy) -> None:
+    """Print a warning unless the policy requires masks."""
+    warning = masking_warning(policy)
+    if warning:
+        click.echo(f"warning: {warning}", err=True)
 
 
 @policy.command(epilog=output.example("fleetfed keys policy allow-model cnn.tflite"))
@@ -111,7 +172,14 @@ def allow_model(
 
 
 def _sign(
-    keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[str], operator: Path | None, as_json: bool
+    keyring: Keyring,
+    owners: Owners,
+    wanted: Policy,
+    keys: Sequence[str],
+    operator: Path | None,
+    as_json: bool,
+    *,
+    must_publish: bool = False,
 ) -> int:
     """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
@@ -134,6 +202,8 @@ def _sign(
         with coordinator_optional():
             deliver_bundle(operator, owners.bundle())
             published = True
+        if must_publish and not published:
+            raise CommandFailedError("the policy is signed, but the fleet does not have it yet. Repeat the command")
     changed = is_new or owners.policy != before
     return finish(
         keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed

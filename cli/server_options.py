@@ -5,13 +5,14 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import click
 
 from fleetfed.cli.model_files import imported
-from fleetfed.cli.options import combined
+from fleetfed.cli.options import F, combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
 from fleetfed.shared.node.hub_client import PORT
@@ -32,20 +33,26 @@ def host_name(text: str) -> str:
         raise click.BadParameter(f"{text!r}: expected a host name or an IP address, without a port") from None
 
 
-hub_options = combined(
-    click.option(
-        "--hub",
-        "hosts",
-        type=host_name,
-        multiple=True,
-        required=True,
-        metavar="HOST",
-        help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
-    ),
-    click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
-    click.option("--broker-port", type=_PORT, default=BROKER_PORT, show_default=True, help="Port of the broker."),
-    click.option("--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."),
-)
+def hub_options(*, required: bool) -> Callable[[F], F]:
+    """Return the options that describe a hub. With ``required``, the command needs ``--hub``."""
+    return combined(
+        click.option(
+            "--hub",
+            "hosts",
+            type=host_name,
+            multiple=True,
+            required=required,
+            metavar="HOST",
+            help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
+        ),
+        click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
+        click.option("--broker-port", type=_PORT, default=BROKER_PORT, show_default=True, help="Port of the broker."),
+        click.option(
+            "--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."
+        ),
+    )
+
+
 coordinator_options = combined(
     click.option(
         "--model",

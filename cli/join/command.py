@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from fleetfed.cli import exits
-from fleetfed.cli.join import boot, first_boot, foreground, startup, systemd, trial
+from fleetfed.cli.join import boot, first_boot, foreground, masks, startup, systemd, trial
 from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.option_checks import check_host, check_options
 from fleetfed.cli.join.outcome import Check, Outcome
@@ -83,22 +83,27 @@ def _join(options: argparse.Namespace) -> int:
         _require_mosquitto(install=uses_systemd)
 
     if uses_systemd and invitation is None:
-        return startup.rejoin(options, installations)
+        code = startup.rejoin(options, installations)
+        masks.warn(_joined(options))
+        return code
     changes = [each.apply() for each in installations]
     if options.request:
         return report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
         # A container joins again at every start, and a trial would keep its device offline each time.
         new = [each for each, change in zip(installations, changes, strict=True) if change]
+        masks.warn(_joined(options))
         return _try_and_run(new, services)
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
         outcomes, changed = startup.start(options, installations, changes)
+        masks.warn(_joined(options))
         return report(options, outcomes, changed=changed)
     outcomes = {each.service: _try_unstarted(each) for each in installations}
     if is_operator:
         outcomes[services[0]] = _check_operator(services[0], options.timeout)
+    masks.warn(services if is_operator else _joined(options))
     return report(options, outcomes, changed=any(changes))
 
 

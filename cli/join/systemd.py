@@ -45,9 +45,14 @@ def local_service(name: str) -> LocalService:
     return LocalService(name, layout.STATE / name, layout.CONFIG / name)
 
 
+def is_running() -> bool:
+    """Return whether systemd has booted this machine."""
+    return Path("/run/systemd/system").is_dir()
+
+
 def require_root(*, booted: bool = True) -> None:
     """Raise `ConfigError` unless this process can install units. With ``booted``, systemd must be running."""
-    if booted and not Path("/run/systemd/system").is_dir():
+    if booted and not is_running():
         raise ConfigError("this machine does not run systemd. To run in the foreground, add --dir DIRECTORY --run")
     if os.geteuid():
         raise ConfigError("installing a service needs root. Use sudo, or add --dir DIRECTORY --run")

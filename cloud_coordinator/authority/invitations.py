@@ -70,12 +70,20 @@ def _record(keyring: Keyring, brokers: dict[str, BrokerEntry], hub: str = "") ->
 def write_invitation(
     keyring: Keyring, members: Sequence[IssuedIdentity], path: Path, *, now: int, inputs: Mapping[str, bytes] = {}
 ) -> None:
-    """Write the invitation of one machine, and delete its members' private keys from the key directory.
+    """Write the result of `make_invitation`, and delete its members' private keys from the key directory."""
+    invitation = make_invitation(keyring, members, now=now, inputs=inputs)
+    write_atomic(path, invitation.to_text().encode(), b"\n", mode=0o600)
+    delete_private_keys(keyring, members)
+
+
+def make_invitation(
+    keyring: Keyring, members: Sequence[IssuedIdentity], *, now: int, inputs: Mapping[str, bytes] = {}
+) -> Invitation:
+    """Return the signed invitation of one machine.
 
     Args:
         keyring: The key directory, whose trust metadata lists the members.
         members: What the machine runs, in the order of starting.
-        path: The file to write.
         now: Unix milliseconds.
         inputs: A coordinator's ``model.*`` and ``validation.*`` files, by name.
     """
@@ -104,10 +112,19 @@ def write_invitation(
             )
         )
     invitation = Invitation(fleet=keyring.fleet, ca=pin(ca), expires=now + LIFETIME, services=tuple(services))
-    write_atomic(path, invitation.signed(keyring.signing_key).to_text().encode(), b"\n", mode=0o600)
+    return invitation.signed(keyring.signing_key)
+
+
+def has_private_keys(keyring: Keyring, members: Sequence[IssuedIdentity]) -> bool:
+    """Return whether `delete_private_keys` has not begun for these members."""
+    return all((keyring.identity_directory(member.id) / KEY_FILE).exists() for member in members)
+
+
+def delete_private_keys(keyring: Keyring, members: Sequence[IssuedIdentity]) -> None:
+    """Delete the members' private keys from the key directory. It is safe to repeat."""
     for directory in (keyring.identity_directory(member.id) for member in members):
         for key in (directory / KEY_FILE, directory / "tls" / "key.pem", *directory.glob(f"{TRUST_DIRECTORY}/*.key")):
-            key.unlink()
+            key.unlink(missing_ok=True)
 
 
 def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[IssuedIdentity] = ()) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from fleetfed.shared import config
 from fleetfed.shared.clock import format_duration, unix_ms
 from fleetfed.shared.control.commands import Operation
 from fleetfed.shared.control.errors import CLOCK, NoAnswerError, RejectedError
-from fleetfed.shared.control.operator_file import operator_file
+from fleetfed.shared.control.operator_file import operator_file, user_operator_file
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
@@ -95,7 +95,10 @@ class OperatorConfig:
         Raises:
             ConfigError: the file is missing or invalid. The message names the key and the fix.
         """
-        return config.load(cls, operator_file(path))
+        file = operator_file(path)
+        if file == user_operator_file() and "SUDO_USER" in os.environ and not os.geteuid() and not file.exists():
+            raise ConfigError(f"{file} does not exist. Run the operator's commands without sudo, or specify --config")
+        return config.load(cls, file)
 
     def connection(self, client_id: str) -> ConnectionConfig:
         """Return the settings of a connection to the coordinator's broker."""

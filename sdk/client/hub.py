@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Sequence
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import TIMEOUT, HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
+from fleetfed.shared.trust.invitation import Invitation, pin
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.admission import AdmittedDevice
-from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, ImportAuthority
+from fleetfed.shared.wire.admission import AdmittedDevice, Grant
+from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, ImportAuthority, InviteDevices
 
 
 class Hub:
@@ -61,6 +64,28 @@ class Hub:
             return self._client.ask(operation, key or self.identity.key, self.identity.encoded_certificate)
         except RemoteProtocolError as error:
             raise CommandFailedError(f"the hub rejected the command: {error}") from error
+
+    def invite(
+        self, keyring: Keyring, secret: bytes, grant: Grant, *, uses: int, lifetime: int, spent: int | None, now: int
+    ) -> Invitation:
+        """Register the result of `admissions.invite`, and return the devices' invitation. Errors are as `ask`.
+
+        ``uses``, ``lifetime`` and ``spent`` are as in `InviteDevices`. ``now`` is in Unix milliseconds.
+        """
+        owners = owners_of(keyring)
+        root = owners.roots[-1]
+        wanted = InviteDevices(
+            grant=grant, uses=uses, lifetime=lifetime, spent=spent, root=root, bundle=owners.bundle()
+        )
+        self.ask(wanted, keyring.signing_key)
+        return Invitation(
+            fleet=keyring.fleet,
+            ca=pin(self.ca),
+            expires=now + lifetime,
+            hub=self.url,
+            token=base64.urlsafe_b64encode(secret).decode().rstrip("="),
+            root=pin(keyring.authority_key, root),
+        )
 
     def admitted(self, keyring: Keyring, names: Sequence[str]) -> tuple[AdmittedDevice, ...]:
         """Return the enrolled devices with these IDs, verified with the authority's key. Errors are as `ask`."""

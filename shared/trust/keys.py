@@ -142,6 +142,12 @@ class SigningKey:
         return self._sign
 
     @property
+    def is_encrypted(self) -> bool:
+        """Whether the key's file has a passphrase."""
+        found = _PROTECTED.fullmatch(self._stored)
+        return found is not None and found[1] == b"passphrase"
+
+    @property
     def needs_library(self) -> bool:
         """Whether signing loads a PKCS#11 library that the key's file names."""
         found = _PROTECTED.fullmatch(self._stored)

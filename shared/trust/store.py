@@ -16,8 +16,9 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.expiry import NOTICE
-from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
+from fleetfed.shared.trust.identity import BUNDLE_FILE, ROOT_FILE, TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import REPAIR
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
@@ -176,6 +177,31 @@ def _warning(role: str, left: int) -> str:
 
 def _copy_of(path: Path) -> Path:
     return path.with_name(f"{path.name}.copy")
+
+
+def peek_policy(path: Path, identity: Path) -> Policy | None:
+    """Return the newest policy in a state file and an identity directory; None if neither has a valid one.
+
+    This opens no key and writes nothing. The result is only for messages to people, because it may have expired.
+    """
+    import_tuf()
+    from fleetfed.shared.trust.metadata import TrustSet
+
+    sources = []
+    with contextlib.suppress(OSError):
+        directory = identity / TRUST_DIRECTORY
+        sources.append(((directory / ROOT_FILE).read_bytes(), (directory / BUNDLE_FILE).read_bytes()))
+    with contextlib.suppress(OSError, UnreadableStateError):
+        if kept := _read(path):
+            sources.append((kept.root, kept.bundle))
+    policies = []
+    for root, bundle in sources:
+        with contextlib.suppress(RemoteProtocolError):
+            metadata = TrustSet(root)
+            metadata.load(bundle)
+            if metadata.trust is not None:
+                policies.append(metadata.trust.policy)
+    return max(policies, key=lambda each: each.version, default=None)
 
 
 def _open_or_restore(path: Path, identity: Identity, pinned: bytes) -> TrustSet:

@@ -100,3 +100,9 @@ def test_status_as_root_parses_no_config_of_another_account(tmp_path: Path, caps
     os.chown(tmp_path, 4242, 4242)
     assert run(["coordinator", "status", "--config", str(config)]) == 2
     assert "sudo -u '#4242'" in capsys.readouterr().err
+
+
+def test_init_for_a_fleet_of_one_configures_plain_rounds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call(capsys, "keys", "init", "--fleet", "a", "--minimum-cohort", 1, "--dir", tmp_path / "keys")[0] == 0
+    assert call(capsys, "coordinator", "init", "--config", tmp_path / "coordinator.toml")[0] == 0
+    assert CoordinatorConfig.load(tmp_path / "coordinator.toml").rounds.aggregation.mode == "plain"

@@ -26,7 +26,16 @@ def acl(hub: JoinedHub, site: str = "_") -> str:
 
 
 @pytest.mark.parametrize(
-    "mistake", ["--model nothing.tflite", "--site No!", "--hub https://hub", "--broker a:b", "--out /dev/null/x"]
+    "mistake",
+    [
+        "--model nothing.tflite",
+        "--site No!",
+        "--hub https://hub",
+        "--broker a:b",
+        "--out /dev/null/x",
+        "--here",
+        "--data x",
+    ],
 )
 def test_init_with_a_mistake_creates_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], mistake: str) -> None:
     line = f"init acme --hub hub --model digits --dir {tmp_path}/a --out {tmp_path}/b {mistake}"
@@ -187,3 +196,12 @@ def test_second_replacement_of_the_hub_keeps_the_ports_and_names_the_live_identi
     printed = capsys.readouterr().out
     assert "fleetfed revoke enroller-2 broker-2`" in printed
     assert f"https://localhost:{hub.enroller.settings.port}" in printed
+
+
+def test_coordinator_joins_with_only_the_rotated_online_keys(hub: JoinedHub) -> None:
+    hub.run("keys rotate timestamp")
+    hub.run("keys rotate snapshot")
+    # No coordinator runs, so the revocation is not delivered.
+    hub.run("invite coordinator --model digits --replace --out second", code=1)
+    hub.run("join second --dir cloud")
+    assert {each.name for each in Path("cloud").rglob("trust/*.key")} == {"timestamp.2.key", "snapshot.3.key"}

@@ -140,3 +140,19 @@ async def test_a_device_that_joins_after_a_new_architecture_gets_the_release(fle
     await fleet.start_again(late)
     await fleet.held_by_all(2)
     await eventually(lambda: {fleet.directory.status(name)["release"]["version"] for name in fleet.devices} == {1})
+
+
+async def test_masks_are_required_only_if_enough_devices_are_not_quarantined(fleet: LocalFleet) -> None:
+    async def signed() -> tuple[list[str], int]:
+        policy = json.loads(await run_module("cli", "keys", "policy", "show", "--json", "--dir", fleet.directory.keys))
+        return policy["modes"], policy["minimum_cohort"]
+
+    await fleet.begin()
+    await fleet.finished()
+    await sign(fleet, "set", "modes=plain", "minimum_cohort=1")
+    await fleet.ask(Command.FLEET_QUARANTINE, id=fleet.devices[0])
+    assert "the site north has 4" in await sign(fleet, "require-masks", "--json", code=1)
+    assert await signed() == (["plain"], 1)
+    await sign(fleet, "require-masks", "--minimum-cohort", 4)
+    assert "already requires 4" in await sign(fleet, "require-masks", "--minimum-cohort", 2, "--json", code=2)
+    assert await signed() == (["secure"], 4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 from pathlib import Path
 
@@ -34,14 +33,11 @@ def found_fleet(reader: Reader, directory: Path, *, until: int | None = None) ->
     return [Identity.load(each).certificate.id for each in sorted(directory.glob("board-*/device/identity"))]
 
 
-def test_readme_shows_the_first_six_commands_of_the_guide() -> None:
-    readme = (ROOT / "README.md").read_text()
-    places = []
-    for step in SET_UP[:6]:
-        # README copies a server's invitation with the packages, and the guide pipes it through SSH.
-        command = re.sub(r"^ssh \S+ |- < ", "", str(step))
-        places.append(readme.index(command))
-    assert places == sorted(places)
+def test_readme_sets_up_one_machine_with_three_commands_of_the_sensor_tutorial() -> None:
+    first = "## From sensor topics to alarms, on one machine"
+    _model, _topics, _build, _copy, *commands = steps(ROOT / "README.md", first=first, last="## Simulate in Python")
+    assert len(commands) == 3
+    assert [each for each in steps(ROOT / "docs/tutorials/sensors.md") if each in commands] == commands
 
 
 @pytest.mark.slow

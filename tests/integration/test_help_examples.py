@@ -49,7 +49,7 @@ CIRCUMSTANCES = re.compile(
             r"host='localhost', port=5000",
             "access the right TPM|tpm2-tools",
             # The state of this fleet.
-            "fewer updates than minimum_cohort|no metrics for site 'north'",
+            "fewer updates than minimum_cohort|masks need \\d+ available devices|no metrics for site 'north'",
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|selects no connected device|no earlier release",

@@ -30,13 +30,17 @@ def first_policy(
 
     Args:
         model: the .tflite whose architecture is pinned; with None, each member keeps the first one that it gets.
-        minimum_cohort: minimum number of devices in a masked sum.
+        minimum_cohort: minimum number of devices in a masked sum. 1 allows only plain rounds.
         allow_plain: whether rounds without secure aggregation are allowed.
 
     Raises:
         ConfigError: as `with_model`.
     """
-    policy = Policy(minimum_cohort=minimum_cohort, modes=tuple(Mode) if allow_plain else (Mode.SECURE,))
+    modes = tuple(Mode) if allow_plain else (Mode.SECURE,)
+    if minimum_cohort == 1:
+        # The sum of one device is its update, so a mask would hide nothing.
+        modes = (Mode.PLAIN,)
+    policy = Policy(minimum_cohort=minimum_cohort, modes=modes)
     return policy if model is None else with_model(replace(policy, other_cards=OtherCards.NONE), model)
 
 

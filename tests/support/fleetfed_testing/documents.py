@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -120,12 +119,8 @@ class Reader:
         self._running.remove(process)
 
     def _type(self, command: Command) -> str:
-        line = re.sub(r"hub\.example\.org|192\.168\.1\.10", "127.0.0.1", str(command))
+        line = str(command).replace("hub.example.org", "127.0.0.1")
         match command.words:
-            case ("scp", *sources, _):
-                for source in sources:
-                    if "/" in source:
-                        shutil.copy(self._directory / source, self._directory)
             case ("fleetfed", "init", *_):
                 return self._run(f"{line} --port {free_port()} --broker-port {free_port()}")
             case ("fleetfed", "invite", "device", "--count", count):

@@ -1,0 +1,1 @@
+"""`fleetfed init`: create a fleet, and with ``--here`` also set it up on this machine."""

@@ -1,0 +1,176 @@
+"""The options of `fleetfed init`, and what it tells the operator to do next."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fleetfed.cli import output
+from fleetfed.cli.init.here import LocalSetup
+from fleetfed.cli.init.new_fleet import NewFleet, write_operator_file
+from fleetfed.cli.init.sudo import as_operator, sudo_user
+from fleetfed.cli.keys import key_options
+from fleetfed.cli.keys_policy import warn_of_plain_rounds
+from fleetfed.cli.server_options import (
+    FILE,
+    broker_address,
+    coordinator_options,
+    host_name,
+    hub_options,
+    read_inputs,
+    require_new,
+)
+from fleetfed.cloud_coordinator.authority import invitations
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.control.operator_file import find_operator_file
+
+_DIRECTORY = click.Path(path_type=Path, file_okay=False)
+_TWO_SERVERS = """\
+Created the fleet {fleet}. Its keys are in {keys}: back them up.
+
+Set up the hub. Members must reach its TCP {ports}:
+  ssh {hub} sudo fleetfed join - < {hub_file}
+Set up the coordinator on another host:
+  ssh HOST sudo fleetfed join - < {coordinator_file}
+Delete both files, because they contain private keys. Then add devices, and train:"""
+_ONE_MACHINE = """
+The fleet {fleet} runs on this machine, and starts again after a reboot. Its keys are in {keys}: back them up.
+Other devices must reach this machine as {hub}, on TCP {ports}."""
+_TOO_FEW = """\
+Updates are masked, so no round opens until {cohort} devices have joined.
+A fleet of one needs --minimum-cohort 1: see "Start again" in docs/how-to/one-machine.md."""
+_NO_VALIDATION = """
+This fleet has no validation set (--validation). The devices' scores keep a collapsed model from being released.
+Only a validation set protects releases from an attacker, or under differential privacy."""
+
+
+@click.command(
+    epilog=output.example(
+        "fleetfed init acme --hub hub.example.org --model digits",
+        "sudo fleetfed init acme --model pumps.toml --here --settings topics.toml --minimum-cohort 1",
+    )
+)
+@click.argument("name", metavar="FLEET")
+@coordinator_options
+@click.option(
+    "--here", is_flag=True, help="Run the hub and the coordinator on this machine. --hub defaults to its name."
+)
+@click.option(
+    "--data", type=click.Path(path_type=Path), help="With --here: also run a device, with this training data."
+)
+@click.option("--settings", type=FILE, help="With --here: also run a device, with this file for `fleetfed join`.")
+@hub_options(required=False)
+@click.option("--site", default="main", show_default=True, help="Site whose gateway runs on the hub; empty for none.")
+@key_options
+@click.option(
+    "--dir", "directory", type=_DIRECTORY, help="Directory for keys/ and operator.toml.  [default: ~/.config/fleetfed]"
+)
+@click.option("--out", type=_DIRECTORY, help="Directory for the invitations.  [default: this one]")
+@output.json_option
+def init(
+    name: str,
+    model: str,
+    validation: Path | None,
+    here: bool,
+    data: Path | None,
+    settings: Path | None,
+    hosts: tuple[str, ...],
+    port: int,
+    broker_port: int,
+    broker: str,
+    site: str,
+    directory: Path | None,
+    out: Path | None,
+    as_json: bool,
+    **key_settings: Any,
+) -> None:
+    """Create a fleet, on this machine or on two servers.
+
+    The hub runs the MQTT broker, the enrollment service and the first site's gateway. The coordinator runs the rounds.
+    Whoever controls both can read single updates.
+
+    With --here, both become services on this machine. That needs sudo, and is safe to repeat after a failure.
+    Otherwise, the command prints what to run on each server.
+    """
+    if not here and not hosts:
+        raise click.UsageError("specify the hub's name with --hub HOST, or use this machine with --here")
+    if here and out:
+        raise click.UsageError("--here writes no invitations, so it cannot be combined with --out")
+    if (data or settings) and not (here and site):
+        raise click.UsageError("--data and --settings add a device on this machine, so they need --here and a --site")
+    fleet = NewFleet(
+        name=name,
+        hosts=hosts or (host_name(socket.gethostname()),),
+        port=port,
+        broker=broker_address(broker, broker_port),
+        site=site,
+        model=model,
+        validation=validation,
+        directory=directory,
+        key_settings=key_settings,
+    )
+    if here:
+        setup = LocalSetup(fleet=fleet, data=data, settings=settings, as_json=as_json)
+        setup.run()
+        with as_operator():
+            _report_setup(setup)
+    else:
+        _invite_servers(fleet, out or Path(), as_json)
+
+
+def _report_setup(setup: LocalSetup) -> None:
+    fleet = setup.fleet
+    if setup.as_json:
+        output.print_json(_places(fleet) | {"services": setup.services})
+        return
+    print(_ONE_MACHINE.format(**_places(fleet), hub=fleet.hosts[0], ports=_ports(fleet)))
+    cohort = fleet.key_settings["minimum_cohort"]
+    if cohort > 1:
+        print(_TOO_FEW.format(cohort=cohort))
+    print("\nNext, without sudo:" if sudo_user() else "\nNext:")
+    _print_next_commands(fleet, missing_devices=cohort - int(setup.has_device))
+
+
+def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
+    operator_file = require_new(fleet.operator_file(), "--dir")
+    files = {name: require_new(out / f"{name}.invitation", "--out") for name in ("hub", "coordinator")}
+    inputs = read_inputs(fleet.model, fleet.validation)
+    keyring = fleet.create_keys(operator_file.with_name("keys"), inputs)
+    coordinator, _, *hub = keyring.members
+    invitations.write_invitation(keyring, hub, files["hub"], now=unix_ms())
+    invitations.write_invitation(keyring, [coordinator], files["coordinator"], now=unix_ms(), inputs=inputs)
+    write_operator_file(keyring, operator_file)
+    warn_of_plain_rounds(owners_of(keyring).policy)
+    if as_json:
+        output.print_json(_places(fleet) | {"invitations": files})
+        return
+    quoted = {f"{name}_file": shlex.quote(str(path)) for name, path in files.items()}
+    print(_TWO_SERVERS.format(**_places(fleet), **quoted, hub=fleet.hosts[0], ports=_ports(fleet)))
+    _print_next_commands(fleet, missing_devices=fleet.key_settings["minimum_cohort"])
+
+
+def _places(fleet: NewFleet) -> dict[str, object]:
+    operator_file = fleet.operator_file()
+    return {"fleet": fleet.name, "keys": operator_file.with_name("keys"), "config": operator_file}
+
+
+def _ports(fleet: NewFleet) -> str:
+    noun = "port" if len(fleet.hub_ports) == 1 else "ports"
+    return f"{noun} {' and '.join(map(str, fleet.hub_ports.values()))}"
+
+
+def _print_next_commands(fleet: NewFleet, *, missing_devices: int) -> None:
+    operator_file = fleet.operator_file()
+    found = find_operator_file()
+    if found is None or found.resolve() != operator_file.resolve():
+        print(f"  export FLEETFED_CONFIG={shlex.quote(str(operator_file.absolute()))}")
+    if missing_devices:
+        print(f"  fleetfed invite device --count {missing_devices}")
+    print("  fleetfed round start --rounds 20")
+    if fleet.validation is None:
+        print(_NO_VALIDATION)

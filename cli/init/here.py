@@ -1,0 +1,141 @@
+"""Set up a fleet on this machine, by passing invitations to `fleetfed join`. Every step is safe to repeat."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from fleetfed.cli import exits
+from fleetfed.cli.init import resume
+from fleetfed.cli.init.new_fleet import NewFleet
+from fleetfed.cli.init.sudo import as_operator
+from fleetfed.cli.join import systemd
+from fleetfed.cli.join.parser import VARIABLE
+from fleetfed.cli.join.services import SERVERS_AND_DEVICE, JoinRecord
+from fleetfed.cli.server_options import read_inputs
+from fleetfed.cloud_coordinator.authority import invitations
+from fleetfed.cloud_coordinator.authority.keys import admissions
+from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring
+from fleetfed.sdk.client.hub import Hub
+from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.errors import ConfigError
+
+_INVITATION_LIFETIME: Final = DAY // 24
+
+
+@dataclass(kw_only=True)
+class LocalSetup:
+    """One run of `fleetfed init --here`.
+
+    Attributes:
+        data, settings: The options of `fleetfed join`. With either, this machine is also a device.
+        services: With ``as_json``, what `fleetfed join` has reported.
+    """
+
+    fleet: NewFleet
+    data: Path | None
+    settings: Path | None
+    as_json: bool
+    services: list[Any] = field(default_factory=list)
+    _printed: set[str] = field(default_factory=set)
+
+    @property
+    def has_device(self) -> bool:
+        """Whether this machine also trains."""
+        return bool(self.data or self.settings)
+
+    def run(self) -> None:
+        """Create the keys, and join.
+
+        Raises:
+            ConfigError: The options do not fit this machine, or an earlier attempt.
+            click.exceptions.Exit: `fleetfed join` failed, and has said why.
+        """
+        if not systemd.is_running():
+            raise ConfigError("--here needs systemd. To run a fleet in the foreground, use `fleetfed quickstart`")
+        if os.geteuid():
+            raise ConfigError("--here installs services, which needs root. Use sudo")
+        systemd.require_root()
+        joined = _joined()
+        authority = next((record.anchor.authority for record in joined.values()), "")
+        with as_operator():
+            inputs = read_inputs(self.fleet.model, self.fleet.validation)
+            keyring = resume.open_keys(self.fleet, inputs, joined_authority=authority)
+        self._join_servers(keyring, inputs, joined)
+        if self.has_device:
+            self._join_device(keyring, has_joined="device" in joined)
+
+    def _join_servers(self, keyring: Keyring, inputs: dict[str, bytes], joined: dict[str, JoinRecord]) -> None:
+        invitation = ""
+        with as_operator():
+            servers = self._servers(keyring)
+            if invitations.has_private_keys(keyring, servers):
+                invitation = invitations.make_invitation(keyring, servers, now=unix_ms(), inputs=inputs).to_text()
+        names = [each.role.value for each in servers]
+        if not invitation and not joined.keys() >= set(names):
+            raise ConfigError(
+                f"the servers of the fleet in {keyring.directory} were already set up, but not all are on this "
+                "machine. For a new fleet, choose a different --dir"
+            )
+        click.echo("Starting the hub and the coordinator.", err=True)
+        self._join(invitation, "--one-host", *(f"--only={name}" for name in names))
+        # Until now, a repeated command needed these keys.
+        with as_operator():
+            invitations.delete_private_keys(keyring, servers)
+
+    def _servers(self, keyring: Keyring) -> list[IssuedIdentity]:
+        """Return the servers that `init` has issued, in the order of starting."""
+        members = {each.id: each for each in keyring.members}
+        names = ("enroller", "broker", "coordinator", f"g-{self.fleet.site}")
+        return [members[name] for name in names if name in members]
+
+    def _join_device(self, keyring: Keyring, *, has_joined: bool) -> None:
+        click.echo("Starting the device.", err=True)
+        options = ["--only=device"]
+        if self.data:
+            options.append(f"--data={self.data}")
+        self._join("" if has_joined else self._invite_device(keyring), *options)
+
+    def _invite_device(self, keyring: Keyring) -> str:
+        now = unix_ms()
+        with as_operator():
+            hub = Hub(self.fleet.operator_file())
+            secret, grant = admissions.invite(keyring, site=self.fleet.site, now=now)
+            invitation = hub.invite(keyring, secret, grant, uses=1, lifetime=_INVITATION_LIFETIME, spent=None, now=now)
+        return invitation.to_text()
+
+    def _join(self, invitation: str, *options: str) -> None:
+        # `join` forks into the services' accounts, so it must not share memory with the authority's key.
+        command = [sys.executable, "-P", "-m", "fleetfed.cli", "join", *options]
+        if invitation:
+            command.append("-")
+        if self.settings:
+            command.append(f"--settings={self.settings}")
+        if self.as_json:
+            command.append("--json")
+        environment = os.environ | {VARIABLE: ""}
+        done = subprocess.run(command, input=invitation, env=environment, capture_output=True, text=True, check=False)
+        if self.as_json and not done.returncode:
+            self.services += json.loads(done.stdout)["services"]
+        else:
+            click.echo(done.stdout, nl=False)
+        # Both joins warn about the same fleet and machine.
+        for line in done.stderr.splitlines():
+            if line not in self._printed:
+                click.echo(line, err=True)
+        self._printed.update(done.stderr.splitlines())
+        if done.returncode:
+            click.echo("The fleet is not complete. Fix the cause, and repeat this command.", err=True)
+            raise click.exceptions.Exit(max(done.returncode, exits.FAILED))
+
+
+def _joined() -> dict[str, JoinRecord]:
+    records = {name: systemd.local_service(name).record() for name in SERVERS_AND_DEVICE}
+    return {name: record for name, record in records.items() if record is not None}
