@@ -130,8 +130,8 @@ mutants: $(VENV)/.mutants ## Run mutation tests; ARGS=gateway selects a group, a
 	$(BIN)/python tests/mutants/run.py $(ARGS)
 
 # These suites run serially, because their tests share one fleet.
-.PHONY: test-docker test-containers test-kubernetes test-ansible test-packages
-test-docker: test-containers test-kubernetes test-ansible test-packages
+.PHONY: test-docker test-containers test-kubernetes test-ansible test-packages test-acceptance
+test-docker: test-containers test-kubernetes test-ansible test-packages test-acceptance
 test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
 	$(BIN)/python -m pytest -m docker -rs tests/containers
 test-kubernetes: $(VENV)/.dev | .kubernetes ## Run the manifests on a real kubelet; needs a container engine and micromamba
@@ -140,6 +140,8 @@ test-ansible: $(VENV)/.dev ## Run the Ansible roles on four containers; needs a 
 	$(BIN)/python -m pytest -m docker -rs tests/ansible
 test-packages: $(VENV)/.dev ## Install and upgrade the Debian packages with dpkg, apt and Mender; needs a container engine and root
 	$(BIN)/python -m pytest -m docker -rs tests/packages
+test-acceptance: $(VENV)/.dev ## Follow the tutorials with the packages under systemd; needs a container engine and root
+	$(BIN)/python -m pytest -m docker -rs --capture=tee-sys tests/acceptance
 
 .kubernetes:
 	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --override-channels --channel conda-forge \

@@ -30,7 +30,7 @@ CHECKS: Final = ("lint", "types", "docs")
 LANES: Final = (
     (*CHECKS, "test-fresh", "test-rest", "test-slow"),
     ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch"),
-    ("test-containers", "test-kubernetes", "test-ansible", "test-packages", "test-converters"),
+    ("test-containers", "test-kubernetes", "test-ansible", "test-packages", "test-acceptance", "test-converters"),
 )
 """The lanes run side by side. Only one has suites that use every core: two of them would starve each other's tests."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -13,13 +14,14 @@ from tests.ansible.bed import SYSTEMD_FLAGS, run
 NETWORK: Final = "fleetfed-test-packages"
 _PACKAGES: Final = {
     "bullseye": "mender-client,mender-artifact",
-    "bookworm": "mosquitto,unattended-upgrades,apt-utils,gnupg,ca-certificates",
+    "bookworm": "mosquitto,mosquitto-clients,sudo,openssh-server,unattended-upgrades,apt-utils,gnupg,ca-certificates",
 }
 
 
 def image(suite: str) -> str:
     """Return the image of Debian 11 without Python (``bullseye``) or of Debian 12 (``bookworm``)."""
-    name = f"{NETWORK}/{suite}"
+    # An image from an earlier run may lack a package.
+    name = f"{NETWORK}/{suite}:{hashlib.sha256(_PACKAGES[suite].encode()).hexdigest()[:8]}"
     if run("docker", "image", "inspect", name, check=False).returncode:
         with tempfile.TemporaryDirectory() as directory:
             archive = Path(directory, "root.tar")
@@ -33,14 +35,16 @@ def image(suite: str) -> str:
 class Host:
     """One container."""
 
-    def __init__(self, name: str) -> None:
-        self.name, self.container = name, f"{NETWORK}-{name}"
+    def __init__(self, name: str, network: str = NETWORK) -> None:
+        self.name = name
+        self.network = network
+        self.container = f"{network}-{name}"
 
     def up(self, image: str, packages: Path, *options: str) -> None:
         """Boot a new container."""
         self.down()
         names = (f"--name={self.container}", f"--hostname={self.name}", f"--network-alias={self.name}")
-        attached = (f"--network={NETWORK}", f"--volume={packages}:/packages:ro")
+        attached = (f"--network={self.network}", f"--volume={packages}:/packages:ro")
         run("docker", "run", "--detach", *names, *attached, *SYSTEMD_FLAGS, *options, image, "/sbin/init")
         self.wait("systemctl is-active multi-user.target")
 

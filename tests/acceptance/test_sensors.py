@@ -1,0 +1,186 @@
+"""Covers `docs/tutorials/sensors.md` and `docs/how-to/one-machine.md`: one box raises an alarm, and becomes a fleet.
+
+Each test continues where the last ended.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+from fleetfed_testing.waiting import PATIENCE, wait_until
+
+from tests.acceptance import judge
+from tests.acceptance.guide import Guide
+from tests.acceptance.machine import Machine
+from tests.acceptance.pumps import Pump, recordings
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("acceptance")]
+
+GROWTH = "how-to/one-machine.md"
+NOT_MASKED = "updates are not masked"
+KEYS = "/home/ada/.config/fleetfed/keys"
+SERVICES = ("enroller", "broker", "coordinator", "gateway", "device")
+
+
+class Plant:
+    """The pumps at each machine."""
+
+    def __init__(self) -> None:
+        self.pumps: dict[Machine, list[Pump]] = {}
+        self._recordings = recordings()
+
+    def connect(self, machine: Machine, count: int) -> None:
+        machine.wait("""mosquitto_sub -t 'fleetfed/+/status' -C 1 -W 2 | grep '"online": true'""")
+        self.pumps[machine] = [Pump(machine.container, f"pump-{n}", self._recordings.pop()) for n in range(count)]
+
+    def wait_for(self, condition: Callable[[dict[str, Any]], bool]) -> set[str]:
+        """Wait until every pump's latest result meets a condition; return the topics, which name the devices."""
+        topics: set[str] = set()
+
+        def holds(machine: Machine) -> bool:
+            heard = judge.results(machine.container)
+            topics.update(heard)
+            return sum(condition(each[-1]) for each in heard.values()) == len(self.pumps[machine])
+
+        for machine in self.pumps:
+            wait_until(partial(holds, machine))
+        return topics
+
+    def wait_for_scores(self, version: int = 1) -> set[str]:
+        return self.wait_for(lambda result: "score" in result and result["version"] >= version)
+
+
+@pytest.fixture(scope="module")
+def box(machines: Callable[[str], Machine]) -> Machine:
+    return machines("box")
+
+
+@pytest.fixture(scope="module")
+def plant(box: Machine) -> Iterator[Plant]:
+    plant = Plant()
+    yield plant
+    for pumps in plant.pumps.values():
+        for pump in pumps:
+            pump.close()
+
+
+def ask(operator: Machine, command: str) -> Any:
+    return json.loads(operator.type(f"fleetfed {command} --json --timeout {PATIENCE}").stdout)
+
+
+def train_with_masks(operator: Machine, plant: Plant) -> set[str]:
+    """Run three rounds, and wait until every pump is scored by one of their versions; return the topics."""
+    before = ask(operator, "round start --rounds 3")["version"]
+    operator.type(f"timeout {2 * PATIENCE} fleetfed round watch --until-idle")
+    last = ask(operator, "round list")["rounds"][0]
+    assert (last["mode"], last["contributors"]) == ("secure", 5)
+    return plant.wait_for_scores(before + 1)
+
+
+def assert_only_the_failing_pump_alarms(machine: Machine, pump: Pump) -> None:
+    def alarms(seconds: int) -> set[tuple[str, str]]:
+        heard = judge.results(machine.container, seconds)
+        assert heard
+        return {
+            (topic.split("/")[2], each.get("channel", ""))
+            for topic in heard
+            for each in heard[topic]
+            if each.get("alarm")
+        }
+
+    assert not alarms(15)
+    pump.close_valve()
+    wait_until(lambda: alarms(10))
+    assert alarms(10) == {(pump.name, "flow")}
+
+
+def test_one_box_scores_five_pumps_after_the_tutorial(box: Machine, laptop: Machine, plant: Plant) -> None:
+    tutorial = Guide("tutorials/sensors.md", laptop=[laptop], box=[box])
+    printed = tutorial.follow("Install FleetFed", "Describe the channels", "Name the topics", "Create the fleet")
+    assert NOT_MASKED in printed
+    plant.connect(box, 5)
+    plant.wait_for(lambda result: result["state"] == "learning")
+    tutorial.follow("Train")
+    plant.wait_for_scores()
+
+    files = "$(find /proc -maxdepth 1 -name '[0-9]*' -printf '%u %p/smaps_rollup\\n' | sed -n 's/^fleetfed-[a-z]* //p')"
+    usage = box.shell(f"cat {files}")
+    for kind in ("Rss", "Pss"):
+        sizes = re.findall(rf"^{kind}: +(\d+) kB", usage, re.MULTILINE)
+        print(f"{kind} of the box's {len(sizes)} processes: {sum(map(int, sizes)) * 1024 / 1e6:.0f} MB")
+
+
+def test_only_the_user_can_read_the_key_directory_which_has_no_servers_keys(box: Machine) -> None:
+    assert box.shell("find /home/ada/.config ! -user ada; find /home /root /tmp -name '*.invitation'") == ""
+    assert box.shell(f"cd {KEYS}/identities; ls */signing.key") == "operator/signing.key"
+    # Debian's default home is open to all.
+    box.shell("chmod 755 /home/ada")
+    for service in SERVICES:
+        assert "Permission denied" in box.shell(f"! runuser -u fleetfed-{service} -- ls {KEYS} 2>&1")
+    assert "without sudo" in box.type("! sudo fleetfed round status").stderr
+
+
+def test_closed_valve_raises_an_alarm_after_a_reboot(box: Machine, plant: Plant) -> None:
+    box.reboot()
+    plant.wait_for_scores()
+    box.wait("fleetfed join --check")
+    assert_only_the_failing_pump_alarms(box, plant.pumps[box][0])
+
+
+def test_masks_cannot_be_required_of_one_device(box: Machine) -> None:
+    assert "the site main has 1" in box.type("! fleetfed keys policy require-masks").stderr
+
+
+def test_added_devices_are_warned_and_score_with_the_boxs_model(
+    box: Machine, plant: Plant, machines: Callable[[str], Machine]
+) -> None:
+    devices = [machines(f"line-{number}") for number in range(4)]
+    for each in devices:
+        each.type("ln -s /packages/*.deb .; scp box:topics.toml .")
+    printed = Guide(GROWTH, box=[box], device=devices).follow("1. Add devices")
+    assert printed.count(NOT_MASKED) == 1 + len(devices)
+    for each in devices:
+        plant.connect(each, 1)
+    plant.wait_for_scores()
+
+
+def test_one_command_turns_masks_on(box: Machine, plant: Plant) -> None:
+    wait_until(lambda: ask(box, "round status")["devices_ready"] == 5)
+    Guide(GROWTH, box=[box]).follow("2. Turn masks on")
+    assert "mode plain is not allowed" in box.type("! fleetfed round start --mode plain").stderr
+    train_with_masks(box, plant)
+    assert NOT_MASKED not in box.type("sudo fleetfed join --only enroller").stderr
+
+
+def test_moved_coordinator_keeps_the_model_the_history_and_the_devices(
+    box: Machine, laptop: Machine, plant: Plant, machines: Callable[[str], Machine]
+) -> None:
+    online_keys = "sha256sum /var/lib/fleetfed/coordinator/identity/trust/*.key | cut -c -64"
+    cloud = machines("cloud")
+    cloud.type("ln -s /packages/*.deb .")
+    laptop.type("sudo dpkg -i /packages/*.deb")
+    topics = plant.wait_for_scores()
+    history = ask(box, "round list")
+    model = ask(box, "model show")["sha256"]
+    old_keys = set(box.shell(online_keys).split())
+
+    Guide(GROWTH, box=[box], laptop=[laptop], server=[cloud]).follow("3. Move the coordinator")
+    assert ask(laptop, "round list") == history
+    assert ask(laptop, "model show")["sha256"] == model
+    laptop.type("fleetfed audit --verify")
+    assert len(set(cloud.shell(online_keys).split()) - old_keys) == 2
+    coordinators = json.loads(laptop.type("fleetfed keys list --role coordinator --json").stdout)["members"]
+    assert [bool(each["revoked"]) for each in coordinators] == [True, False]
+    assert box.shell("find /home /root /var/lib/fleetfed -name authority.key -o -name 'timestamp*.key'") == ""
+
+    box.reboot()
+    box.wait("fleetfed join --check")
+    assert "coordinator" not in box.shell("systemctl list-units 'fleetfed-*'")
+    assert train_with_masks(laptop, plant) == topics
+    device, (pump,) = list(plant.pumps.items())[-1]
+    assert_only_the_failing_pump_alarms(device, pump)
