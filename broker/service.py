@@ -20,8 +20,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final
 
+from fleetfed.broker import apparmor
 from fleetfed.broker.config import BrokerConfig, BrokerLimits
 from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.broker.mosquitto_log import MosquittoLog
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError
@@ -86,7 +88,9 @@ class BrokerService:
         self._fetched: list[dict[str, bytes]] = []
         self._stopped = threading.Event()
         self._mosquitto: subprocess.Popen[bytes] | None = None
+        self._mosquitto_log: MosquittoLog | None = None
         self._is_listening = False
+        self._failure = ""
         self._hub_problem = ""
         self._reported: tuple[object, float] = (None, 0.0)
 
@@ -103,6 +107,10 @@ class BrokerService:
                 self._keep_running()
                 self._report()
                 time.sleep(_TICK)
+        except ConfigError as error:
+            self._failure = str(error)
+            self._report()
+            raise
         finally:
             self._stopped.set()
             self._stop_mosquitto()
@@ -141,13 +149,24 @@ class BrokerService:
 
     def _keep_running(self) -> None:
         if self._mosquitto is not None and (code := self._mosquitto.poll()) is not None:
-            _log.error("Mosquitto exited with code %d; restarting it", code)
+            self._failure = self._describe_exit(code)
+            _log.error("%s. It is restarted", self._failure)
             self._stop_mosquitto()
             time.sleep(1)
         elif self._mosquitto is not None:
             self._is_listening = self._is_listening or self._port_is_open()
+            if self._is_listening:
+                self._failure = ""
         elif all((self._state / name).exists() for name in _FILES):
             self._start_mosquitto()
+
+    def _describe_exit(self, code: int) -> str:
+        assert self._mosquitto_log is not None
+        failure = f"Mosquitto exited with code {code}: {self._mosquitto_log.last_error()}"
+        advice = apparmor.advice(self._settings.identity.parent)
+        if advice and not self._is_listening:
+            return f"{failure}. {advice}"
+        return failure
 
     def _port_is_open(self) -> bool:
         with suppress(OSError), socket.create_connection((self._settings.host, self._settings.port), timeout=5):
@@ -163,7 +182,10 @@ class BrokerService:
         text = render_config(listener, version=probe(), user=None if os.geteuid() else "root")
         write_atomic(state / "mosquitto.conf", text.encode())
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
-        self._mosquitto = subprocess.Popen([str(find_mosquitto()), "-c", state / "mosquitto.conf"], env=environment)
+        command = [str(find_mosquitto()), "-c", str(state / "mosquitto.conf")]
+        self._mosquitto = subprocess.Popen(command, env=environment, stderr=subprocess.PIPE)
+        assert self._mosquitto.stderr is not None
+        self._mosquitto_log = MosquittoLog(self._mosquitto.stderr)
 
     def _stop_mosquitto(self) -> None:
         if self._mosquitto is not None:
@@ -176,7 +198,11 @@ class BrokerService:
         self._mosquitto, self._is_listening = None, False
 
     def _report(self) -> None:
-        problem = "" if self._is_listening else f"Mosquitto is not running yet. {self._hub_problem}".strip()
+        problem = ""
+        if not self._is_listening:
+            problem = self._failure or "Mosquitto is not running yet"
+            if self._hub_problem:
+                problem += f". {self._hub_problem}"
         status = {"role": "broker", "pid": os.getpid(), "not_ready_reason": problem, "hub_problem": self._hub_problem}
         path, (before, at) = self._state / "status.json", self._reported
         if status == before and time.monotonic() - at < health.EVERY:

@@ -178,6 +178,9 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     record = service.record()
     if service.name == "device":
         _link_releases(service.directory / settings["state"])
+    if service.name == "broker":
+        # A boot does this too, because an upgrade of the distribution may have brought the profile.
+        _allow_in_apparmor(service.directory)
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
     state = json.dumps([repr(record), settings], sort_keys=True, default=str)
     digest = hashlib.sha256(state.encode()).hexdigest()[:16]
@@ -204,6 +207,18 @@ def start_unit(name: str, text: str) -> None:
 
 def _holds(path: Path, data: bytes) -> bool:
     return path.exists() and path.read_bytes() == data
+
+
+def _allow_in_apparmor(directory: Path) -> None:
+    # The device's image has `join`, but not the broker's code.
+    from fleetfed.broker import apparmor
+
+    try:
+        apparmor.allow(directory)
+    except (ConfigError, OSError) as error:
+        # The kernel may not enforce the profile. If it does, the broker's check fails.
+        message = f"warning: cannot update Mosquitto's AppArmor profile: {error}. {apparmor.advice(directory)}."
+        console.print_lines(message, file=sys.stderr)
 
 
 def _link_releases(state: Path) -> None:

@@ -1,8 +1,9 @@
-"""What a stolen hub can do to a site's broker: nothing beyond three files, and nothing after its replacement."""
+"""The broker service reports why Mosquitto fails. A stolen hub controls only three files, until it is replaced."""
 
 from __future__ import annotations
 
 import json
+import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -10,10 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 from fleetfed_testing.brokers import free_port
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.broker import service
+from fleetfed.broker import apparmor, service
 from fleetfed.broker.service import BrokerService, BrokerServiceConfig
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import KEY_FILE
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.hub import HubReply
@@ -32,6 +35,7 @@ class Site:
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.path, self.state, self.files = path, path / "state", dict[str, bytes]()
         self._monkeypatch = monkeypatch
+        self.port = free_port()
         self.state.mkdir()
         SigningKey.generate().save(path / KEY_FILE)
         program = path / "mosquitto"
@@ -55,10 +59,14 @@ class Site:
 
         self._monkeypatch.setattr(service, "time", SimpleNamespace(sleep=tick, monotonic=time.monotonic))
         settings = BrokerServiceConfig(
-            identity=self.path, state=self.state, hub="https://hub", every=0.01, host="127.0.0.1", port=free_port()
+            identity=self.path, state=self.state, hub="https://hub", every=0.01, host="127.0.0.1", port=self.port
         )
         with pytest.raises(KeyboardInterrupt):
             BrokerService(settings).run()
+
+    def problem(self) -> str:
+        """Return what a health check shows."""
+        return json.loads((self.state / "status.json").read_text())["not_ready_reason"]
 
     def loading(self) -> bytes:
         """Return the access list that Mosquitto was last started with."""
@@ -98,3 +106,27 @@ def test_a_new_hub_replaces_an_access_list_that_never_finishes_loading(site: Sit
     site.files = files_of(b"stolen")
     site.run_until(replace_the_hub)
     assert {name: (site.state / name).read_bytes() for name in site.files} == files_of(b"new")
+
+
+def test_status_and_log_repeat_the_error_of_a_real_mosquitto(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    (site.path / "mosquitto").write_text(f"#!/bin/sh\nexec {require('mosquitto')} -c /missing.conf")
+    site.files = files_of(b"hub")
+    site.run_until(lambda: (site.state / "status.json").exists() and "exited" in site.problem())
+    assert site.problem().startswith("Mosquitto exited with code 3: Error: Unable to open config file")
+    assert "/missing.conf" in capsys.readouterr().err
+
+
+def test_failed_start_under_apparmor_names_the_line_to_add(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(apparmor, "PROFILES", site.path)
+    (site.path / "mosquitto").write_text("#!/bin/sh\nprintf '17: Error: denied.\\n17: terminating\\n' >&2; exit 3")
+    site.files = files_of(b"hub")
+    site.run_until(lambda: (site.state / "status.json").exists() and "exited" in site.problem())
+    assert "code 3: Error: denied. If AppArmor" in site.problem()
+    assert f"/** r,` to {site.path}/local/mosquitto" in site.problem()
+
+
+def test_status_names_a_port_that_is_in_use(site: Site) -> None:
+    site.files = files_of(b"hub")
+    with socket.create_server(("127.0.0.1", site.port)), pytest.raises(ConfigError):
+        site.run_until(lambda: False)
+    assert f"another program listens on port {site.port}" in site.problem()

@@ -303,3 +303,13 @@ def test_removal_keeps_the_member_and_only_a_purge_deletes_it() -> None:
     BOARD.shell("dpkg --purge fleetfed fleetfed-runtime")
     left = BOARD.shell("ls /opt /var/lib; ls -R /etc /usr/lib/systemd; cat /etc/passwd /etc/group")
     assert not re.findall(".*fleetfed.*", left)
+
+
+def test_hub_adds_its_rule_to_a_new_apparmor_profile_and_a_purge_removes_only_that() -> None:
+    local = "/etc/apparmor.d/local/mosquitto"
+    HUB.shell(f"mkdir -p /etc/apparmor.d/local; echo '/srv/own r,' >{local}")
+    HUB.shell("cat >/etc/apparmor.d/mosquitto", stdin="profile mosquitto {\ninclude if exists <local/mosquitto>\n}\n")
+    HUB.shell("fleetfed join --start")
+    assert HUB.shell(f"grep -v '^#' {local}") == f"/srv/own r,\n{STATE}/broker/** r,"
+    HUB.shell("dpkg --purge $(dpkg-query --show --showformat '${Package} ' 'fleetfed*')")
+    assert HUB.shell(f"cat {local}") == "/srv/own r,"

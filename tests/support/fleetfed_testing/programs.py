@@ -15,6 +15,7 @@ from typing import Final
 import pytest
 
 PACKAGES: Final = {
+    "apparmor_parser": "apparmor",
     "chromium": "chromium",
     "clang": "clang",
     "docker": "docker.io",

@@ -1,0 +1,89 @@
+"""Let Mosquitto read the broker's directory where AppArmor confines it, as on Ubuntu 26.04."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system.files import write_atomic
+
+PROFILES: Final = Path("/etc/apparmor.d")
+# The package's postrm repeats the next three values, because it runs after this code is gone.
+_NAMES: Final = ("mosquitto", "usr.sbin.mosquitto")
+_MARK: Final = "# FleetFed added the next line."
+_RELOAD: Final = ("--replace", "--skip-read-cache", "--write-cache")
+
+
+def rule_for(directory: Path) -> str:
+    """Return the rule that allows reading a directory's files, and nothing else."""
+    # AppArmor sees a path after its symlinks are resolved.
+    path = os.fsencode(directory.resolve())
+    escaped = re.sub(rb"[^\w./-]", lambda found: b"\\x%02x" % ord(found[0]), path)
+    return f"{escaped.decode()}/** r,"
+
+
+def advice(directory: Path) -> str:
+    """Return how to allow a directory by hand; empty if the machine has no profile for Mosquitto."""
+    profiles = _profiles()
+    if not profiles:
+        return ""
+    profile = profiles[0]
+    return (
+        f"If AppArmor denies access, add the line `{rule_for(directory)}` to {_additions_of(profile)}, "
+        f"and run `sudo apparmor_parser --replace {profile}`"
+    )
+
+
+def allow(directory: Path) -> None:
+    """Add the rule for a directory to each profile that lacks it, and reload that profile. This needs root.
+
+    Raises:
+        ConfigError: A profile takes no local additions, or cannot be reloaded.
+        OSError: The rule cannot be written.
+    """
+    for profile in _profiles():
+        additions = f"<local/{profile.name}>"
+        if additions.encode() not in profile.read_bytes():
+            raise ConfigError(f"{profile} lacks the line `include if exists {additions}`")
+        if _add_rule(_additions_of(profile).resolve(), rule_for(directory)):
+            _reload(profile)
+
+
+def _profiles() -> list[Path]:
+    return [PROFILES / name for name in _NAMES if os.path.isfile(PROFILES / name)]
+
+
+def _additions_of(profile: Path) -> Path:
+    return profile.parent / "local" / profile.name
+
+
+def _add_rule(path: Path, rule: str) -> bool:
+    """Append a rule to the owner's lines; return whether it was missing."""
+    text = b""
+    mode = 0o644
+    if path.exists():
+        text = path.read_bytes()
+        mode = stat.S_IMODE(path.stat().st_mode)
+    if rule.encode() in map(bytes.strip, text.splitlines()):
+        return False
+    if text and not text.endswith(b"\n"):
+        text += b"\n"
+    write_atomic(path, text, f"{_MARK}\n{rule}\n".encode(), mode=mode)
+    return True
+
+
+def _reload(profile: Path) -> None:
+    parser = shutil.which("apparmor_parser") or shutil.which("apparmor_parser", path="/usr/sbin:/sbin")
+    is_disabled = os.path.lexists(profile.parent / "disable" / profile.name)
+    if parser is None or is_disabled:
+        # Nothing has loaded the profile.
+        return
+    done = subprocess.run([parser, *_RELOAD, profile], capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise ConfigError(f"apparmor_parser did not reload {profile}: {' '.join(done.stderr.split()).rstrip('.')}")

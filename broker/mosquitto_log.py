@@ -1,0 +1,44 @@
+"""Forward Mosquitto's log, and remember how it ends."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import deque
+from contextlib import suppress
+from typing import IO, Final
+
+from fleetfed.shared.system.logs import make_thread
+
+_LINES: Final = 5
+"""Mosquitto follows an error with a few lines of details from OpenSSL."""
+_LONGEST_LINE: Final = 1000
+_TIMESTAMP: Final = re.compile(r"^\d+: ")
+_END_SECONDS: Final = 5.0
+
+
+class MosquittoLog:
+    """Copies the standard error of one Mosquitto to that of this process, and closes the pipe at its end."""
+
+    def __init__(self, pipe: IO[bytes]) -> None:
+        self._pipe = pipe
+        self._last: deque[str] = deque(maxlen=_LINES)
+        self._thread = make_thread(self._forward, name="mosquitto-log")
+        self._thread.start()
+
+    def last_error(self) -> str:
+        """Return the last errors of a Mosquitto that has exited, or else its last line."""
+        self._thread.join(_END_SECONDS)
+        lines = list(self._last)
+        errors = [line for line in lines if "error" in line.lower()]
+        return "; ".join(errors or lines[-1:]) or "it printed nothing"
+
+    def _forward(self) -> None:
+        with self._pipe:
+            while data := self._pipe.readline(_LONGEST_LINE):
+                line = data.decode(errors="replace")
+                if line.strip():
+                    self._last.append(_TIMESTAMP.sub("", line).strip().rstrip("."))
+                # Mosquitto would block if a full disk ended this thread.
+                with suppress(OSError):
+                    sys.stderr.write(line)
