@@ -76,6 +76,7 @@ class Collector:
         self.has_news = self._has_unsaved_news = False
         self._unsaved = 0
         self._saved_at, self._pause, self._forgot_at = now, _FIRST_PAUSE, 0.0
+        self._clock = store.read_clock(now)
         for name, state in store.machines().items():
             if bool(name) == config.has_wildcard:
                 self._add_machine(name, state)
@@ -147,14 +148,19 @@ class Collector:
 
     def save_if_due(self, now: float) -> None:
         """Write after a pause, and erase old readings every hour."""
+        self._forget_if_due(now)
         pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
         if self._unsaved and abs(now - self._saved_at) >= pause:
             self._pause = min(_GROWTH * self._pause, _LONGEST_PAUSE)
             self.save(now)
-        if self._forgot_at and abs(now - self._forgot_at) >= 2 * _FORGET_SECONDS:
-            _log.warning("the clock has jumped. Unless it is corrected within an hour, old readings are erased by it")
-            self._forgot_at = now
-        if abs(now - self._forgot_at) >= _FORGET_SECONDS:
+
+    def _forget_if_due(self, now: float) -> None:
+        before = self._clock
+        self._clock = before.after(now)
+        has_jumped = self._clock.jumps != before.jumps
+        if has_jumped and any(self._clock.jumps):
+            _log.warning("the clock has jumped, or the device was off. Readings expire by the new time in an hour")
+        if has_jumped or abs(now - self._forgot_at) >= _FORGET_SECONDS:
             self._forgot_at = now
             if self.save(now):
                 self._forget(now)
@@ -187,7 +193,14 @@ class Collector:
         return True
 
     def _forget(self, now: float) -> None:
-        self._store.forget(now - self._config.keep_seconds)
+        try:
+            self._store.forget(self._clock, self._config.keep_seconds, now)
+        except CorruptStateError:
+            raise
+        except StorageError as error:
+            # A full disk must not stop the results.
+            _log.error("old readings cannot be erased. The next attempt is in an hour: %s", error)
+            return
         stored = self._store.machines()
         for name in list(self.machines):
             if name and name not in stored:

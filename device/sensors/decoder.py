@@ -9,13 +9,12 @@ from fleetfed.device.sensors.buffer import Demand, Window
 from fleetfed.shared.data.readings import payloads
 from fleetfed.shared.data.readings.payloads import Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import Stretch
+from fleetfed.shared.data.retention import EARLIEST
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.mqtt.message import Message
 
 AHEAD: Final = 60.0
 """Seconds by which a sensor's clock may be ahead."""
-_EARLIEST: Final = 1e9
-"""A clock that shows an earlier Unix time was never set."""
 
 
 class Reading(NamedTuple):
@@ -68,7 +67,7 @@ class Decoder:
         source, demand = self._config.channels[name], self.demands[name]
         value = payloads.value_of(document, name, source)
         time = payloads.time_of(document, source.time) if source.time else now
-        if not max(_EARLIEST, now - self._config.keep_seconds) <= time <= now + AHEAD:
+        if not max(EARLIEST, now - self._config.keep_seconds) <= time <= now + AHEAD:
             raise SkippedError(Cause.BAD_TIME)
         if not demand.low <= value <= demand.high:
             raise SkippedError(Cause.OUT_OF_RANGE)

@@ -27,12 +27,16 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fleetfed.shared.data import store
+from fleetfed.shared.data.retention import DatedRows
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system.database import add_missing, transaction
 from fleetfed.shared.system.files import DISK
 
 Arrays = ArrayLike | Mapping[str, ArrayLike]
+_ROWS = DatedRows(table="examples", time="time", correction="time")
+_CLOCK_SECONDS = 60.0
+"""The least seconds between two writes of a steady clock, so that counting does not wear out flash memory."""
 _NO_CLASS = "because some examples have no class name, class index or one-hot vector as their label"
 
 
@@ -48,7 +52,7 @@ class Examples:
         directory: The store's directory, which is created if it is missing. Only its owner and group can read it.
         keep: The maximum number of examples. The oldest ones are deleted first.
         keep_days: The number of days after which an example expires. The device stops using it at once. It is deleted
-            when the store is next opened or changed.
+            when the store is next opened or changed. After a pause or a jump of the clock, deletion waits for an hour.
         keep_per_class: The maximum number of examples of each class, so that frequent classes do not displace rare
             ones. A class is a name, an index or a one-hot vector. Other labels cause a warning.
 
@@ -74,6 +78,7 @@ class Examples:
         with self._transaction(create=True) as connection:
             for name, value in limits.items():
                 connection.execute(f"UPDATE retention SET {name} = ?", (float(value),))  # noqa: S608 - constant names
+            _expire(connection, time.time())
             classes = connection.execute("SELECT DISTINCT class FROM examples").fetchall()
             _retain(connection, {label for (label,) in classes})
 
@@ -132,7 +137,7 @@ class Examples:
             raise ConfigError(f"label: expected a class name or index, got {label!r:.60}. Call forget() for each class")
         which = label if label is None or isinstance(label, str) else float(label)
         with self._transaction() as connection:
-            _retain(connection, set())
+            _expire(connection, time.time())
             classless = "SELECT 1 FROM examples WHERE time >= ? AND time < ? AND class IS NULL"
             if label is not None and connection.execute(classless, times).fetchone():
                 raise ConfigError(f"forget(label={label!r}) deleted nothing, {_NO_CLASS}. Omit `label`")
@@ -142,14 +147,15 @@ class Examples:
     def counts(self) -> dict[str | int | None, int]:
         """Return the number of examples of each class. The key None counts those whose label is not a class."""
         with self._transaction() as connection:
-            _retain(connection, set())
+            _expire(connection, time.time())
             return dict(connection.execute("SELECT class, count(*) FROM examples GROUP BY class"))
 
     def __len__(self) -> int:
         return sum(self.counts().values())
 
     def _insert(self, examples: Sequence[dict[str, Array]]) -> None:
-        rows = [(time.time(), _class_of(each), store.pack(each)) for each in examples]
+        now = time.time()
+        rows = [(now, _class_of(each), store.pack(each)) for each in examples]
         with self._transaction() as connection:
             latest = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
             # The examples of one call come from the same arrays, so they have the same form.
@@ -159,6 +165,7 @@ class Examples:
                     f"{self._directory}: the stored examples have {expected}, but the new one has {found}. Convert it, "
                     "or call forget() to start again"
                 )
+            _expire(connection, now)
             connection.executemany("INSERT INTO examples (time, class, arrays) VALUES (?, ?, ?)", rows)
             _retain(connection, {label for _, label, _ in rows})
 
@@ -191,10 +198,21 @@ class Examples:
             raise StorageError(f"{file}: the examples cannot be written: {error}. {remedy}") from error
 
 
+def _expire(connection: sqlite3.Connection, now: float) -> None:
+    """Follow the clock, and delete expired examples. Call it before examples with the time ``now`` are inserted."""
+    keep_seconds = store.keep_seconds(connection)
+    if not keep_seconds:
+        return
+    stored = _ROWS.read_clock(connection, now)
+    clock = stored.after(now)
+    if clock.jumps != stored.jumps or clock.believed >= stored.believed + _CLOCK_SECONDS:
+        _ROWS.write_clock(connection, clock, now)
+    _ROWS.erase_expired(connection, clock, keep_seconds, now)
+
+
 def _retain(connection: sqlite3.Connection, classes: set[str | int | None]) -> None:
-    """Delete expired examples, then the oldest beyond the limits of these classes and of the store."""
+    """Delete the oldest examples beyond the limits of these classes and of the store."""
     keep, per_class = connection.execute("SELECT keep, keep_per_class FROM retention").fetchone()
-    connection.execute("DELETE FROM examples WHERE time < ?", (store.oldest_kept(connection),))
     if per_class and None in classes:
         warnings.warn(f"keep_per_class does not limit the store, {_NO_CLASS}. Set `keep` instead", stacklevel=1)
     for label in classes - {None} if per_class else ():

@@ -21,6 +21,7 @@ import numpy as np
 
 from fleetfed.shared.data.fingerprints import Fingerprints, SourcedBatch, of_records
 from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.retention import CLOCK_SCHEMA
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 
@@ -28,12 +29,12 @@ FILE: Final = "examples.db"
 """The database in the store's directory."""
 VERSION: Final = 1
 """Additions to `SCHEMA` keep this number, because applications and devices are upgraded separately."""
-SCHEMA: Final = """
+SCHEMA: Final = f"""
 CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL);
 CREATE INDEX by_time ON examples (time);
 CREATE INDEX by_class ON examples (class);
 CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL);
-"""
+{CLOCK_SCHEMA}"""
 LOCK_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
 _DAY: Final = 86_400
@@ -75,10 +76,16 @@ def unpack(packed: bytes) -> dict[str, Array]:
         raise ValueError(str(error)) from error
 
 
-def oldest_kept(connection: sqlite3.Connection) -> float:
-    """Return the unix time before which examples have expired."""
+def keep_seconds(connection: sqlite3.Connection) -> float:
+    """Return the age at which examples expire; 0 for never."""
     (days,) = connection.execute("SELECT keep_days FROM retention").fetchone()
-    return float(time.time() - days * _DAY) if days else -math.inf
+    return float(days * _DAY)
+
+
+def oldest_kept(connection: sqlite3.Connection) -> float:
+    """Return the unix time before which a device uses no example. This erases nothing, so it believes any clock."""
+    seconds = keep_seconds(connection)
+    return time.time() - seconds if seconds else -math.inf
 
 
 def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:

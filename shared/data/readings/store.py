@@ -17,6 +17,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, READING, Recording, Stretch
+from fleetfed.shared.data.retention import CLOCK_SCHEMA, DatedRows, RetentionClock
 from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system.database import WrongSchemaError, open_database, storage_errors, transaction
@@ -24,16 +25,17 @@ from fleetfed.shared.system.database import WrongSchemaError, open_database, sto
 _log = logging.getLogger(__name__)
 
 VERSION: Final = 1
-SCHEMA: Final = """
+SCHEMA: Final = f"""
 CREATE TABLE readings (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, channel TEXT NOT NULL, unit TEXT NOT NULL,
-    earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL
+    earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL, corrected REAL
 );
 CREATE TABLE stretches (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, since REAL NOT NULL, until REAL NOT NULL, label TEXT NOT NULL
 );
 CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL);
-"""
+{CLOCK_SCHEMA}"""
+_ROWS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
 _SUFFIXES: Final = ("", "-wal", "-shm")
 
 
@@ -144,14 +146,21 @@ class ReadingStore:
         query = "SELECT (page_count - freelist_count) * page_size FROM "
         return int(self._db.execute(query + "pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0])
 
-    def forget(self, before: float) -> None:
-        """Erase everything from before a Unix time, and the machines that have neither readings nor an alarm."""
+    def read_clock(self, now: float) -> RetentionClock:
+        """Return the clock of the last `forget`. ``now`` is the Unix time."""
         with storage_errors(self._path):
-            changes = self._db.total_changes
+            return _ROWS.read_clock(self._db, now)
+
+    def forget(self, clock: RetentionClock, keep_seconds: float, now: float) -> None:
+        """Store the clock. Erase what has expired by it, and the machines that have neither readings nor an alarm."""
+        before = clock.cutoff(keep_seconds, now)
+        with storage_errors(self._path):
             with transaction(self._db):
-                self._db.execute("DELETE FROM readings WHERE latest < ?", (before,))
-                partly_old = self._db.execute("SELECT id FROM readings WHERE earliest < ?", (before,)).fetchall()
-                for (number,) in partly_old:
+                _ROWS.write_clock(self._db, clock, now)
+                changes = self._db.total_changes
+                _ROWS.erase_expired(self._db, clock, keep_seconds, now)
+                partly_old = "SELECT id FROM readings WHERE earliest < ? AND corrected IS NULL"
+                for (number,) in self._db.execute(partly_old, (before,)).fetchall():
                     self._shorten(number, before)
                 self._db.execute(
                     "DELETE FROM machines WHERE name NOT IN "

@@ -62,6 +62,12 @@ class Device:
         self.store.close()
         self.start(**changes)
 
+    def outlast_retention(self) -> None:
+        """Stay off for longer than readings are kept, and then on until the next pass believes the clock."""
+        self.now += 29 * 86_400
+        self.collector.save_if_due(self.now)
+        self.now += 3600
+
     def send(self, topic: str, **content: Any) -> None:
         self.collector.on_message(Message(topic, json.dumps(content).encode(), False, 0), self.now)
 
@@ -169,7 +175,7 @@ def test_a_release_that_would_miss_the_fault_does_not_end_its_alarm(watching: De
 
 def test_an_alarm_outlasts_the_normal_readings(watching: Device) -> None:
     watching.run(rows(20, seed=1) * FAULT)
-    watching.now += 29 * 86_400
+    watching.outlast_retention()
     watching.run(rows(300, seed=2) * FAULT)
     watching.collector.save_if_due(watching.now)
     watching.release(model())
@@ -215,7 +221,7 @@ def test_a_flood_is_bounded_and_costs_no_other_machine(device: Device, monkeypat
 
 def test_old_readings_and_their_machine_are_erased_from_a_private_file(device: Device) -> None:
     device.run(rows(10), "secret-pump")
-    device.now += 29 * 86_400
+    device.outlast_retention()
     device.run(rows(10))
     device.collector.save_if_due(device.now)
     assert list(device.collector.machines) == ["p1"]
@@ -253,7 +259,7 @@ def test_a_clock_that_jumps_erases_nothing_at_once_and_never_an_open_alarm(watch
 
 
 def test_a_sensor_stays_stuck_after_its_last_change_has_expired(watching: Device) -> None:
-    watching.now += 29 * 86_400
+    watching.outlast_retention()
     values = rows(250, seed=1)
     values[:, 1] = 10
     watching.run(values)

@@ -140,6 +140,8 @@ def test_examples_expire_even_if_the_application_has_stopped(tmp_path: Path, clo
     clock[0] += 1
     assert data.read(None)[0].x.tolist() == [[1]]
     Examples(tmp_path)
+    clock[0] += 3600
+    Examples(tmp_path)
     clock[0] -= 2 * DAY
     assert numbers(tmp_path) == [1], "the other one was deleted"
 

@@ -1,0 +1,127 @@
+"""The time by which a store erases its rows. A board may boot with a wrong clock, and erasing cannot be undone.
+
+A store believes a jump of the clock once that clock shows an hour more. A pause looks like a jump. The store remembers
+the jump, so on a board that is on for only minutes, a later boot confirms it. All times are Unix seconds.
+"""
+
+# The names in the statements are constants of the stores.
+# ruff: noqa: S608
+
+from __future__ import annotations
+
+import sqlite3
+from dataclasses import astuple, dataclass, replace
+from typing import Final
+
+EARLIEST: Final = 1e9
+"""A clock that shows an earlier time was never set."""
+_CONFIRMATION: Final = 3600.0
+_JUMP: Final = 7200.0
+"""A smaller step is believed at once."""
+
+CLOCK_SCHEMA: Final = """
+CREATE TABLE clock (
+    id INTEGER PRIMARY KEY, believed REAL NOT NULL, highest REAL NOT NULL, ahead REAL, behind REAL, last_dated INTEGER
+);
+"""
+"""One row with a `RetentionClock`. While that is behind, the rows after the id ``last_dated`` have wrong times."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionClock:
+    """What a store knows about the time.
+
+    Attributes:
+        believed: The time up to which rows may expire.
+        highest: The highest time that was ever believed.
+        ahead, behind: The time just after an unconfirmed jump in that direction, or None.
+    """
+
+    believed: float
+    highest: float
+    ahead: float | None = None
+    behind: float | None = None
+
+    def after(self, now: float) -> RetentionClock:
+        """Return what is known once the system's clock has shown this time."""
+        if now <= self.believed - _JUMP:
+            return self._after_setback(now)
+        if now <= self.believed:
+            return replace(self, behind=None)
+        if now < self.believed + _JUMP:
+            return self._believe(now)
+        if self.ahead is None or now < self.ahead:
+            return replace(self, ahead=now, behind=None)
+        if now >= self.ahead + _CONFIRMATION:
+            return self._believe(self.ahead).after(now)
+        return replace(self, behind=None)
+
+    def _after_setback(self, now: float) -> RetentionClock:
+        # `ahead` stays, because a board without a battery starts every boot in the past.
+        if self.behind is None or now < self.behind or self.behind < EARLIEST <= now:
+            return replace(self, behind=now)
+        if now >= max(self.behind + _CONFIRMATION, EARLIEST):
+            return self._believe(self.behind).after(now)
+        return self
+
+    def _believe(self, time: float) -> RetentionClock:
+        return RetentionClock(time, max(self.highest, time))
+
+    @property
+    def jumps(self) -> tuple[float | None, float | None]:
+        """The unconfirmed jumps. Store the clock whenever they change."""
+        return self.ahead, self.behind
+
+    def cutoff(self, keep_seconds: float, now: float) -> float:
+        """Return the time before which rows may be erased."""
+        return min(self.believed, now) - keep_seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DatedRows:
+    """A table with increasing ids, in a database with `CLOCK_SCHEMA`. All methods raise `sqlite3.Error`.
+
+    Attributes:
+        table: Its name.
+        time: The SQL expression for the time from which a row's age counts.
+        correction: The column that takes a corrected time.
+    """
+
+    table: str
+    time: str
+    correction: str
+
+    def read_clock(self, db: sqlite3.Connection, now: float) -> RetentionClock:
+        """Return the stored clock. A store without one believes its last row."""
+        stored = db.execute("SELECT believed, highest, ahead, behind FROM clock").fetchone()
+        if stored is not None:
+            return RetentionClock(*stored)
+        last = db.execute(f"SELECT {self.time} FROM {self.table} ORDER BY id DESC LIMIT 1").fetchone()
+        believed = max(last[0] if last else now, EARLIEST)
+        return RetentionClock(believed, believed)
+
+    def write_clock(self, db: sqlite3.Connection, clock: RetentionClock, now: float) -> None:
+        """Store the clock: before the rows of a clock that is behind, and again after them.
+
+        Rows from a clock that was behind would look expired. So their age counts from that clock's correction.
+        """
+        (last_dated,) = db.execute("SELECT max(last_dated) FROM clock").fetchone()
+        if clock.behind is not None and last_dated is None:
+            (last_dated,) = db.execute(f"SELECT coalesce(max(id), 0) FROM {self.table}").fetchone()
+        if clock.behind is None and last_dated is not None:
+            db.execute(f"UPDATE {self.table} SET {self.correction} = ? WHERE id > ?", (now, last_dated))
+            last_dated = None
+        db.execute(
+            "REPLACE INTO clock (id, believed, highest, ahead, behind, last_dated) VALUES (1, ?, ?, ?, ?, ?)",
+            (*astuple(clock), last_dated),
+        )
+
+    def erase_expired(self, db: sqlite3.Connection, clock: RetentionClock, keep_seconds: float, now: float) -> None:
+        """Delete the rows that are older than ``keep_seconds``."""
+        cutoff = clock.cutoff(keep_seconds, now)
+        if clock.behind is None:
+            # A row from a clock that was ahead has expired if a row that was stored after it has.
+            future = max(clock.highest, now) + _JUMP
+            last_expired = f"SELECT max(+id) FROM {self.table} WHERE {self.time} < ?"
+            db.execute(f"DELETE FROM {self.table} WHERE {self.time} > ? AND id < ({last_expired})", (future, cutoff))
+        db.execute(f"DELETE FROM {self.table} WHERE {self.time} < ?", (cutoff,))
