@@ -17,8 +17,8 @@ _INSTALL_MB: Final = 60
 _UPGRADE_MB: Final = 3
 
 
-def main() -> None:
-    """Run the command line."""
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of ``ARGS``."""
     parser = argparse.ArgumentParser(
         prog="make packages", description=__doc__, epilog='example: make packages ARGS="--arch arm64 --extras images"'
     )
@@ -29,7 +29,12 @@ def main() -> None:
     add("--release", action="store_true", help=f"use the version {VERSION}, without the time of the build")
     add("--fast", action="store_true", help="compress less, for a trial")
     add("--out", type=Path, default=Path("dist"), metavar="DIRECTORY", help="default: dist")
-    options = parser.parse_args()
+    return parser
+
+
+def main() -> None:
+    """Run the command line."""
+    options = make_parser().parse_args()
     if not shutil.which("dpkg-deb"):
         sys.exit("cannot build packages: dpkg-deb is missing. Use Debian or Ubuntu, or install the package dpkg")
 
@@ -71,4 +76,5 @@ def _keep(file: Path) -> None:
     print(f"{file.stat().st_size / 1e6:6.1f} MB  {file}", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -196,8 +196,6 @@ class Bed(ControlNode):
             "fleetfed_broker_username": "bed",
             "fleetfed_broker_password": SECRET,
             "common_packages": self.packages("0.1.0"),
-            "common_coordinator_extras": [],
-            "common_data_extras": [],
             "common_soak_seconds": 2,
             # A container has its machine's clock and cannot set it.
             "common_require_ntp": False,

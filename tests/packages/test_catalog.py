@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from typing import Any
+
 import pytest
+import yaml
 
 from deploy.packages import catalog
+from deploy.packages.__main__ import make_parser
 from fleetfed.shared.system import extras, layout
 
 
@@ -27,3 +32,17 @@ def test_missing_extra_names_its_package_in_a_packaged_release(monkeypatch: pyte
     for name in (*catalog.DATA_EXTRAS, *catalog.SERVER_EXTRAS):
         assert f"package fleetfed-{name}," in extras.how_to_install(name)
     assert extras.how_to_install("torch").endswith("/var/lib/fleetfed/libraries")
+
+
+@pytest.mark.parametrize("document", ["README.md", "docs/how-to/ansible.md"])
+def test_documented_build_has_every_optional_package_that_ansible_installs_by_default(document: str) -> None:
+    variables: dict[str, Any] = {}
+    for name in ("roles/common/defaults/main.yml", "inventories/example/group_vars/all.yml"):
+        variables |= yaml.safe_load((catalog.ROOT / "ansible" / name).read_text())
+    needed = {*variables["common_coordinator_extras"], *variables["common_data_extras"]}
+    builds = re.findall(r'make packages(?: ARGS="(.*?)")?', (catalog.ROOT / document).read_text())
+    assert builds
+    for arguments in builds:
+        options = make_parser().parse_args(arguments.split())
+        assert needed <= set(options.extras)
+        assert options.out.name == variables["common_packages"].rpartition("/")[2]

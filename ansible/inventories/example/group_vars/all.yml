@@ -2,6 +2,9 @@
 fleetfed_fleet: acme
 # The output of `make packages` on the control node.
 common_packages: "{{ lookup('ansible.builtin.env', 'PWD') }}/dist"
+# Optional packages, which `make packages` must have built.
+# common_data_extras: [audio, images, parquet]
+# common_coordinator_extras: [postgres, privacy, s3]
 # A built-in model, or a file on the control node.
 coordinator_model: digits
 device_settings:

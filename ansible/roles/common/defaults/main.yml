@@ -1,7 +1,7 @@
 ---
 common_packages: dist
-common_coordinator_extras: ["postgres", "privacy", "s3"]
-common_data_extras: ["audio", "images", "parquet"]
+common_coordinator_extras: []
+common_data_extras: []
 common_environment: {}
 common_minimum_free_mb: 1024
 common_require_ntp: true

@@ -10,13 +10,13 @@ argument_specs:
       common_coordinator_extras:
         type: list
         elements: str
-        default: ["postgres", "privacy", "s3"]
-        description: Optional packages for coordinators.
+        default: []
+        description: Optional packages for coordinators, such as C(privacy), C(postgres) and C(s3).
       common_data_extras:
         type: list
         elements: str
-        default: ["audio", "images", "parquet"]
-        description: Optional packages for devices and coordinators.
+        default: []
+        description: Optional packages for devices and coordinators, out of C(audio), C(images) and C(parquet).
       common_environment:
         type: dict
         description: Environment variables for apt, such as C(https_proxy).
