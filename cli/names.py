@@ -2,20 +2,70 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Container, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from fleetfed.cli.control import ask, operator_config
+from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.sdk.client.names import ask_names, resolve
+from fleetfed.shared.control.awaited import BY_ID
 from fleetfed.shared.control.commands import ListGateways, ShowMember
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import console
 from fleetfed.shared.trust.admission import DEVICE_PREFIX
-from fleetfed.shared.trust.device_names import looks_like_id
+from fleetfed.shared.trust.device_names import display_names, looks_like_id
 from fleetfed.shared.wire.hub import DeleteName
+
+_REFRESH_SECONDS: Final = 60.0
+_FIRST_LOOKUP_SECONDS: Final = 5.0
+
+
+class LiveNames:
+    """Keeps ``naming`` current for a command that keeps running. Without an answer, it keeps what it has."""
+
+    def __init__(self, client: ControlClient) -> None:
+        self.naming = BY_ID
+        self._client = client
+        self._has_looked = asyncio.Event()
+        self._has_warned = False
+
+    @asynccontextmanager
+    async def following(self) -> AsyncIterator[None]:
+        """Look up names and sites in the background. A slow hub delays the block by only a few seconds."""
+        task = asyncio.create_task(self._follow())
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_looked.wait(), _FIRST_LOOKUP_SECONDS)
+            yield
+        finally:
+            task.cancel()
+
+    async def _follow(self) -> None:
+        while True:
+            await self._look_up_names()
+            # The command itself reports a coordinator that does not answer.
+            with suppress(FleetFedError):
+                gateways = (await self._client.ask(ListGateways())).gateways
+                self.naming = replace(self.naming, sites=frozenset(each.site or each.id for each in gateways))
+            self._has_looked.set()
+            await asyncio.sleep(_REFRESH_SECONDS)
+
+    async def _look_up_names(self) -> None:
+        try:
+            names = await asyncio.to_thread(ask_names, self._client.config)
+        except FleetFedError as error:
+            if not self._has_warned:
+                _warn_no_names(error)
+            self._has_warned = True
+        else:
+            self.naming = replace(self.naming, names=display_names(names))
 
 
 def names_to_show(config: Path) -> dict[str, str]:
@@ -23,8 +73,12 @@ def names_to_show(config: Path) -> dict[str, str]:
     try:
         return ask_names(operator_config(config))
     except FleetFedError as error:
-        console.print_lines(f"warning: the names of devices are not available: {error}", file=sys.stderr)
+        _warn_no_names(error)
         return {}
+
+
+def _warn_no_names(error: FleetFedError) -> None:
+    console.print_lines(f"warning: the names of devices are not available: {error}", file=sys.stderr)
 
 
 def to_ids(texts: Sequence[str], config: Path | None, *, known: Container[str] = ()) -> tuple[str, ...]:

@@ -444,10 +444,16 @@ class ReleaseRow(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class ReleaseList(Reply):
-    """The releases, latest first, and whether automatic releases are on hold."""
+    """The releases, latest first.
+
+    Attributes:
+        held: Whether automatic releases are on hold.
+        every: The minimum number of versions between automatic releases; 0 if it is unknown.
+    """
 
     releases: tuple[ReleaseRow, ...]
     held: bool
+    every: int = field(default=0, metadata=SPARSE)
 
 
 # --- The fleet --------------------------------------------------------------------------------------------------------
@@ -510,6 +516,7 @@ class DeviceRow(DeviceSummary):
     gateway: str
     told: int
     notes: tuple[str, ...]
+    has_problem: bool = field(default=False, metadata=SPARSE)
 
 
 @dataclass(frozen=True, kw_only=True)

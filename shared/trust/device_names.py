@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Container, Mapping
 from typing import Final
 
@@ -37,3 +38,18 @@ def safe_name(text: str, ids: Container[str] = ()) -> str:
 def with_name(device: str, names: Mapping[str, str]) -> str:
     """Return a device's ID, followed by its name if it has one."""
     return f"{device} ({names[device]})" if device in names else device
+
+
+def display_names(names: Mapping[str, str]) -> dict[str, str]:
+    """Return what to call each device: its name, followed by its ID if another device has that name in any case.
+
+    >>> display_names({"d-1": "pump", "d-2": "Pi", "d-3": "pi"})
+    {'d-1': 'pump', 'd-2': 'Pi (d-2)', 'd-3': 'pi (d-3)'}
+    """
+    uses = Counter(name.lower() for name in names.values())
+    return {device: name if uses[name.lower()] == 1 else f"{name} ({device})" for device, name in names.items()}
+
+
+def name_order(name: str) -> str:
+    """Return a sort key that ignores case, and puts ``pi-2`` before ``pi-10``."""
+    return re.sub(r"\d+", lambda number: number[0].zfill(MAX_NAME), name.lower())

@@ -13,9 +13,12 @@ from fleetfed_testing.command_line import Shell
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 from fleetfed_testing.joined_hub import JoinedHub
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.cli.app import run
 from fleetfed.cli.names import delete_name, to_ids
+from fleetfed.cli.round import print_rounds
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.device.enrollment.enroll import accept_answer, first_request, renew
 from fleetfed.sdk.client.control import OperatorConfig
@@ -25,7 +28,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.hub import DeleteName, ListNames
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import MemberState, MissingAnswer
 
 OPERATOR = Path("operator.toml")
 LOAD_CONFIG = OperatorConfig.load
@@ -141,3 +144,31 @@ async def test_ids_work_while_the_hub_is_down(till: str, shell: Shell, monkeypat
     with pytest.raises(NoAnswerError, match="cannot look up the name"):
         to_ids(["till-17"], OPERATOR)
     assert not delete_name(till, OPERATOR)
+
+
+def test_round_watch_shows_the_name_alone_and_the_id_while_the_hub_is_down(
+    hub: JoinedHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    device = join(hub, "a", "--hardware till-17")["id"]
+
+    async def watch() -> None:
+        world = World(tmp_path / "world", autostart=False)
+        await world.join(ScriptedGateway(world.fleet, "north", ["a", "b", "c"]))
+        opened = await world.ask("round.start", rounds=1)
+        assert not opened.error
+        fleet = world.coordinator.fleet
+        missing = (MissingAnswer(member=device, site="north", until=1),)
+        fleet.update_device_count("north", replace(fleet.device_counts["north"], round=1, expected=3, missing=missing))
+        client = WorldClient(world)
+        client.config = LOAD_CONFIG(OPERATOR)
+        await print_rounds(client, until_idle=False)
+        client.config = replace(client.config, hub="https://127.0.0.1:1")
+        await print_rounds(client, until_idle=False)
+        await world.close()
+
+    asyncio.run(watch())
+    printed = capsys.readouterr()
+    with_hub, without_hub = printed.out.splitlines()
+    assert "waiting for till-17, at most" in with_hub
+    assert f"waiting for {device}, at most" in without_hub
+    assert "names of devices are not available" in printed.err

@@ -173,7 +173,8 @@ def list_devices(
             ["its gateway is offline"] if gateway in away else []
         )
         known = {field.name: getattr(device, field.name) for field in fields(device)}
-        rows.append(DeviceRow(**known, gateway=gateway, told=lists[gateway].at, notes=tuple(remarks)))
+        told = lists[gateway].at
+        rows.append(DeviceRow(**known, gateway=gateway, told=told, notes=tuple(remarks), has_problem=key[0] == 0))
     truncated = any(each.truncated for each in lists.values())
     return DevicePage(devices=tuple(rows), next=following, matched=len(found), counts=counts, truncated=truncated)
 

@@ -45,7 +45,8 @@ class ReleaseCommands:
     def rows(self) -> ReleaseList:
         """Return the releases, latest first, with the devices' reports about those in use."""
         log = self.registry.releases
-        return ReleaseList(releases=tuple(map(self._row, reversed(log.records))), held=log.held)
+        releases = tuple(map(self._row, reversed(log.records)))
+        return ReleaseList(releases=releases, held=log.held, every=self.config.every)
 
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue, and about scores that cannot do what a run asks for."""

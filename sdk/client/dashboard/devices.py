@@ -10,11 +10,16 @@ from typing import Final
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.client.names import ask_names, search_names
+from fleetfed.sdk.client.pages import ask_devices
 from fleetfed.shared.control.commands import ListDevices
+from fleetfed.shared.control.replies import DevicePage, DeviceRow
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.trust.device_names import display_names, name_order
 
 PAGE: Final = 50
+_MOST_SORTED: Final = 500
+"""Matches that are sorted as a whole. The coordinator knows no names, so each page must fetch all of them."""
 _REFRESH: Final = 15.0
 """Seconds between two requests for the names."""
 
@@ -24,6 +29,7 @@ class DeviceDirectory:
 
     def __init__(self) -> None:
         self._names: Mapping[str, str] = {}
+        self._display_names: Mapping[str, str] = {}
         self._problem = ""
 
     async def follow_names(self, client: ControlClient) -> None:
@@ -31,6 +37,7 @@ class DeviceDirectory:
         while True:
             try:
                 self._names = await asyncio.to_thread(ask_names, client.config)
+                self._display_names = display_names(self._names)
                 self._problem = ""
             except FleetFedError as error:
                 self._problem = f"Names may be missing: {error}."
@@ -42,7 +49,7 @@ class DeviceDirectory:
         ids += [each.device for each in view.quarantined]
         if view.status is not None:
             ids += [each.member for each in view.status.missing]
-        return replace(view, names=self._names_of(ids))
+        return replace(view, names=_select(self._display_names, ids))
 
     async def page(self, client: ControlClient, filters: Mapping[str, str]) -> Table:
         """Return one page of the devices that match the browser's filters. Errors are as `ControlClient.ask`."""
@@ -56,10 +63,33 @@ class DeviceDirectory:
             limit=PAGE,
         )
         query, warning = search_names(query, self._names)
-        found = await client.ask(query)
-        names = self._names_of(each.id for each in found.devices)
+        found = await self._sorted_page(client, query)
+        if self._names and found.matched > _MOST_SORTED and not warning:
+            warning = self._problem or f"With over {_MOST_SORTED} matches, names are sorted only within each page."
+        names = _select(self._names, (each.id for each in found.devices))
         return to_table(found) | {"names": names, "warning": warning or self._problem}
 
-    def _names_of(self, ids: Iterable[str]) -> dict[str, str]:
-        names = self._names
-        return {each: names[each] for each in ids if each in names}
+    async def _sorted_page(self, client: ControlClient, query: ListDevices) -> DevicePage:
+        """Return a page in the order of names. The cursor is an offset for few matches, and else the coordinator's."""
+        if query.after.isdecimal():
+            return await self._page_of_all(client, query, int(query.after))
+        found = await client.ask(query)
+        if found.next and not query.after and found.matched <= _MOST_SORTED:
+            return await self._page_of_all(client, query, 0)
+        return replace(found, devices=self._sorted(found.devices))
+
+    async def _page_of_all(self, client: ControlClient, query: ListDevices, start: int) -> DevicePage:
+        found = await ask_devices(client, replace(query, after="", limit=_MOST_SORTED))
+        end = start + PAGE
+        following = str(end) if end < len(found.devices) else found.next
+        return replace(found, devices=self._sorted(found.devices)[start:end], next=following)
+
+    def _sorted(self, devices: Iterable[DeviceRow]) -> tuple[DeviceRow, ...]:
+        def order(device: DeviceRow) -> tuple[bool, str, str]:
+            return not device.has_problem, name_order(self._names.get(device.id, device.id)), device.id
+
+        return tuple(sorted(devices, key=order))
+
+
+def _select(names: Mapping[str, str], ids: Iterable[str]) -> dict[str, str]:
+    return {each: names[each] for each in ids if each in names}

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.clock import format_countdown, format_duration
-from fleetfed.shared.control.awaited import absent, awaited
+from fleetfed.shared.control.awaited import Naming, absent, awaited
 from fleetfed.shared.control.states import State
-from fleetfed.shared.trust.device_names import with_name
 from fleetfed.shared.wire.messages import Status
 
 _TITLES: Final[Mapping[str, str]] = {
@@ -64,7 +63,7 @@ def headline(view: View, *, now: int) -> Headline:
         title=f"Round {status.round}" if is_open else _TITLES.get(status.state, status.state),
         run=" · ".join(filter(None, (run, "pauses after this round" if status.pausing else ""))),
         doing=_doing(status, view, now),
-        waits=_waits(_with_names(status, view.names), now),
+        waits=_waits(status, view.naming, now),
         stage=_STAGE.get(status.state, -1),
         part=_part(status),
     )
@@ -90,17 +89,12 @@ def _doing(status: Status, view: View, now: int) -> str:
             return " · ".join(parts)
 
 
-def _with_names(status: Status, names: Mapping[str, str]) -> Status:
-    missing = tuple(replace(each, member=with_name(each.member, names)) for each in status.missing)
-    return replace(status, missing=missing)
-
-
-def _waits(status: Status, now: int) -> str:
-    if waiting := status.waiting_for or awaited(status, now=now):
+def _waits(status: Status, naming: Naming, now: int) -> str:
+    if waiting := status.waiting_for or awaited(status, now=now, naming=naming):
         return f"Waiting for {waiting}"
     if status.next_round - now >= 1000:
         return f"The next round begins in {format_countdown(status.next_round - now)}"
-    if gone := absent(status):
+    if gone := absent(status, naming=naming):
         return f"No longer waiting for {gone} (absent from recent rounds)"
     return ""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
@@ -18,7 +18,7 @@ from fleetfed.shared.control.commands import UnquarantineDevice
 from fleetfed.shared.control.replies import DeviceRow, RoundRow
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.trust.device_names import with_name
+from fleetfed.shared.trust.device_names import name_order
 from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite
 
 _NAMED: Final = 3
@@ -105,6 +105,7 @@ def _sites(view: View, now: int) -> Iterator[Trouble]:
 
 
 def _lost(view: View, now: int) -> Iterator[Trouble]:
+    has_several_sites = len(view.naming.sites) > 1
     named: dict[str, list[DeviceRow]] = defaultdict(list)
     for device in view.devices:
         if device.state == MemberState.LOST:
@@ -114,10 +115,11 @@ def _lost(view: View, now: int) -> Iterator[Trouble]:
         if site.state != MemberState.READY or count <= _MANY * (site.devices or 0):
             continue
         name = site.name
+        where = f" in {name}" if has_several_sites else ""
         heard = max((device.heard or device.since for device in devices), default=0)
         last = f" Last heard {format_duration(now - heard)} ago." if heard else ""
         yield Trouble(
-            what=f"{_names(view, devices, count)} in {name} {'is' if count == 1 else 'are'} lost.",
+            what=f"{_names(view, devices, count)}{where} {'is' if count == 1 else 'are'} lost.",
             why=f"The likely cause is a power failure, a network outage or a crash.{last}",
             remedy=Remedy(line=f"fleetfed fleet devices --site {shlex.quote(name)} --state lost"),
         )
@@ -128,7 +130,8 @@ def _too_small(view: View) -> Iterator[Trouble]:
     reasons = {row.device: row.reason for row in view.quarantined}
     for site in _short_sites(view):
         device = next(iter(site.quarantined), "")
-        why = _sentence(cohorts.shortage(site), reasons.get(device, "") if device else cohorts.remedy(site))
+        named = replace(site, quarantined=tuple(map(view.name_of, site.quarantined)))
+        why = _sentence(cohorts.shortage(named), reasons.get(device, "") if device else cohorts.remedy(site))
         remedy = _unquarantine(device) if device else None
         yield Trouble(what=f"Site {site.site} is excluded from rounds.", why=why, severe=True, remedy=remedy)
 
@@ -139,7 +142,7 @@ def _quarantined(view: View) -> Iterator[Trouble]:
         device = row.device
         if device not in told:
             yield Trouble(
-                what=f"{with_name(device, view.names)} is quarantined.",
+                what=f"{view.name_of(device)} is quarantined.",
                 why=_sentence(row.reason),
                 remedy=_unquarantine(device),
             )
@@ -194,7 +197,7 @@ def _names(view: View, devices: Sequence[DeviceRow], count: int) -> str:
     """Return the names of the first devices, and the number of the others."""
     if not devices:
         return f"{count:,} devices"
-    names = [with_name(device.id, view.names) for device in devices[:_NAMED]]
+    names = sorted((view.name_of(device.id) for device in devices), key=name_order)[:_NAMED]
     return " and ".join([", ".join(names), *([f"{count - len(names):,} more"] if count > len(names) else [])])
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from fleetfed.shared.control.awaited import Naming
 from fleetfed.shared.control.replies import (
     DeviceRow,
     Empty,
@@ -59,7 +60,7 @@ class View:
         metrics: the last round's metrics per class, and those of the first sites (`fleetfed model metrics`).
         releases: the releases, latest first, and whether they are automatic (`fleetfed release list`).
         software: the number of devices by the software that they last reported.
-        names: the names of the devices in this view, by ID. Only an operator's live page has any.
+        names: the `display_names` of the devices in this view, by ID. Only an operator's live page has any.
     """
 
     fleet: str
@@ -82,3 +83,13 @@ class View:
     releases: ReleaseList = NO_RELEASES
     software: dict[str, int] = field(default_factory=dict)
     names: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def naming(self) -> Naming:
+        """What to call the members in this view."""
+        sites = {each.name for each in self.sites} | {each.site for each in self.devices}
+        return Naming(names=self.names, sites=frozenset(sites))
+
+    def name_of(self, device: str) -> str:
+        """Return what to call the device with this ID."""
+        return self.names.get(device, device)

@@ -55,6 +55,9 @@ def test_every_privacy_level_has_a_one_line_summary(level: Level) -> None:
     said = private.who_learned_what()
     assert said.startswith("Privacy: ")
     assert "\n" not in said
+    sentence, pointer = said.split(". ")
+    assert ("not masked" in sentence) == (level is Level.PLAIN)
+    assert pointer == "See docs/concepts/threat-model.md."
     assert ("5 devices or more" in said) == (level is not Level.PLAIN)
 
 

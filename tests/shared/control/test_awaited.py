@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fleetfed.shared.control.awaited import absent, awaited
+from fleetfed.shared.control.awaited import Naming, absent, awaited
 from fleetfed.shared.wire.messages import MissingAnswer, Status
 
 NOW = 1_000_000
@@ -41,3 +41,12 @@ def test_stale_status_reports_zero_remaining_time() -> None:
 def test_absent_members_are_listed_separately_from_awaited_members() -> None:
     assert absent(status("d-07", gone=("d-08", "d-09"))) == "d-08 (north), d-09 (north)"
     assert awaited(status(gone=("d-09",)), now=NOW) == absent(status("d-07")) == ""
+
+
+def test_members_are_sorted_by_name_and_have_a_site_only_if_there_are_several() -> None:
+    def said(*sites: str) -> str:
+        naming = Naming(names={"d-1": "pi-10", "d-2": "pi-9"}, sites=frozenset(sites))
+        return absent(status(gone=("d-1", "d-2", "d-3")), naming=naming)
+
+    assert said("north") == "d-3, pi-9, pi-10"
+    assert said("north", "south") == said("region") == said() == "d-3 (north), pi-9 (north), pi-10 (north)"

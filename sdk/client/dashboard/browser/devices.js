@@ -5,7 +5,7 @@ const TYPING_PAUSE = 200;
 const LEAST_REFRESH = 3000;
 /** Milliseconds between two refreshes for each device, since the coordinator looks through all of them. */
 const REFRESH_PER_DEVICE = 0.4;
-const DEVICE_COLUMNS = ["Device", "Site", "State", "Release received", "Software", "Notes"];
+const DEVICE_COLUMNS = ["Device", "Site", "State", "Last heard", "Release received", "Software", "Notes"];
 
 /** The cursor of each page up to the current one. */
 let devicePages = [""];
@@ -70,8 +70,12 @@ function drawDevices({ devices, matched, names = {}, next = "", warning = "", tr
   byId("matched").textContent = summary.filter(Boolean).join(" ");
   const rows = devices.map((device) => deviceRow(device, nameOf(device.id, names)));
   // Drawing the same rows again would end a selection of their text.
-  const key = JSON.stringify(rows.map((row) => row.textContent));
-  if (key === drawnDevices) return;
+  const key = JSON.stringify(rows.map((row) => [...row.querySelectorAll("th, td:not(.heard)")].map(textOf)));
+  if (key === drawnDevices) {
+    const cells = byId("device-list").querySelectorAll(".heard");
+    cells.forEach((cell, index) => cell.replaceWith(heardCell(devices[index])));
+    return;
+  }
   drawnDevices = key;
   const heads = DEVICE_COLUMNS.map((name) => element("th", { scope: "col" }, name));
   fill(
@@ -81,15 +85,24 @@ function drawDevices({ devices, matched, names = {}, next = "", warning = "", tr
   );
 }
 
+const textOf = (cell) => cell.textContent;
+
+function heardCell(device) {
+  const at = Math.max(device.heard ?? 0, device.state === "lost" ? 0 : device.since ?? 0);
+  return element("td", { class: "heard" }, at ? `${span(now() - at)} ago` : "–");
+}
+
 function deviceRow(device, name) {
   const notes = [...device.notes];
   if (device.outcome in MISSED) notes.push(`round ${device.round}: ${MISSED[device.outcome]}`);
-  const cells = [device.site, STATES[device.state], device.release || "–", device.software || "–", notes.join(", ")];
+  const cell = (text) => element("td", {}, text);
   return element(
     "tr",
     {},
     element("th", { scope: "row" }, name && `${name} `, element("code", {}, device.id)),
-    cells.map((text) => element("td", {}, text)),
+    [device.site, STATES[device.state]].map(cell),
+    heardCell(device),
+    [device.release || "–", device.software || "–", notes.join(", ")].map(cell),
   );
 }
 

@@ -33,7 +33,7 @@ function fill(container, ...children) {
   (isSame ? now[place] : container.querySelector("button"))?.focus({ preventScroll: true });
 }
 
-const focusable = (container) => [...container.querySelectorAll("button, input, [tabindex]")];
+const focusable = (container) => [...container.querySelectorAll("button, input, summary, [tabindex]")];
 
 /** Text in which commands stand between backticks. */
 function withCommands(text) {

@@ -72,15 +72,19 @@ function privacyFigure() {
     const { epsilon = 0, delta = privacy.delta, rounds_without_privacy: without } = shown.privacy;
     const spent = epsilon === null ? "∞" : epsilon.toFixed(2);
     const others = without ? `; ${plural(without, "round")} had no noise` : "";
-    return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}${others}`);
+    return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}${others}`, threatModel());
   }
   const readers = {
-    secure: [
-      "Only sums",
-      "unless gateway and coordinator collude or share an administrator, or a holder of the key directory or an open invitation adds false devices; " +
-        "only differential privacy bounds what two sums reveal that differ by one device",
-    ],
-    plain: ["Every update", "to its gateway: plain rounds, without noise"],
+    secure: ["Masked", "but whoever runs both gateway and coordinator can read them.", threatModel()],
+    plain: ["Not masked", "so the servers can read them.", threatModel()],
   };
-  return figure("Each round reveals", ...(readers[mode] ?? ["–", "known once the coordinator responds"]));
+  return figure("Updates are", ...(readers[mode] ?? ["–", "known once the coordinator responds"]));
 }
+
+const threatModel = () =>
+  element(
+    "details",
+    { open: Boolean(byId("figures").querySelector("details[open]")) },
+    element("summary", {}, "Threat model"),
+    withCommands("`docs/concepts/threat-model.md` lists the other limits."),
+  );

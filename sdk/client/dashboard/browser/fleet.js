@@ -22,6 +22,9 @@ const MISSED = {
 
 const nameOf = (id, names = shown.names) => (Object.hasOwn(names, id) ? names[id] : "");
 
+const nameOrder = new Intl.Collator("en", { numeric: true });
+const byName = (one, other) => nameOrder.compare(nameOf(one.id) || one.id, nameOf(other.id) || other.id);
+
 function drawFleet() {
   const wanted = byId("find").value.trim().toLowerCase();
   const devices = byGateway(shown.devices);
@@ -74,7 +77,7 @@ function siteItem(site, devices) {
     { class: isHere ? null : "away" },
     heading,
     all ? null : countsBar(site),
-    isHere || all ? squares(drawn.sort((one, other) => (one.id < other.id ? -1 : 1)), isHere) : null,
+    isHere || all ? squares(drawn.sort(byName), isHere) : null,
   );
 }
 
@@ -152,8 +155,8 @@ function deviceLines(device, isHere) {
   const missed = MISSED[device.outcome];
   const labels = Object.entries(device.labels).map(([name, value]) => `${name}=${value}`);
   return [
-    device.id,
     nameOf(device.id),
+    device.id,
     isHere && `${STATES[device.state]}${device.since ? ` for ${span(now() - device.since)}` : ""}`,
     ...device.notes,
     device.round &&

@@ -3,7 +3,7 @@
 const releaseIn = (state) => shown.releases.releases?.find((release) => release.state === state);
 
 function drawReleases() {
-  const { releases, held } = shown.releases;
+  const { releases, held, every } = shown.releases;
   const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
   const section = byId("releases");
   section.hidden = !releases;
@@ -11,9 +11,7 @@ function drawReleases() {
   section.querySelector("p").textContent = [
     current ? `Version ${current.version} is released${heldBack(current)}.` : "No version is released yet.",
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
-    held
-      ? "Automatic releases are on hold."
-      : "New versions are released automatically from time to time.",
+    held ? "Automatic releases are on hold." : releaseSchedule(every),
   ].filter(Boolean).join(" ");
   fill(byId("rollouts"), [current, canary].filter((release) => release?.rollout).map(rolloutItem));
   const previous = canary ? current : before;
@@ -41,6 +39,12 @@ function drawReleases() {
     }),
   ];
   fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);
+}
+
+function releaseSchedule(every) {
+  if (!every) return "Automatic releases are on.";
+  const when = every === 1 ? "after every round" : `every ${number(every)} versions and at the end of a run`;
+  return `A version is released automatically ${when}, unless it scores worse.`;
 }
 
 function rolloutItem({ version, rollout: { received, devices, truncated } }) {

@@ -91,7 +91,7 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await expect(actions).to_contain_text("fleetfed round start --rounds 2")
     await page.get_by_role("button", name="Start rounds").press("Enter")
     await expect(page.locator("#doing")).to_contain_text("2 of 3 devices answered")
-    await expect(page.locator("#waits")).to_contain_text("Waiting for d-02 (north)")
+    await expect(page.locator("#waits")).to_contain_text("Waiting for d-02, at most")
     await expect(page.locator("#sites")).to_contain_text("2 of 3 answered")
     # The button is gone; who works with the keyboard is at the one in its place.
     await expect(actions.get_by_role("button", name="Pause")).to_be_focused()
@@ -117,6 +117,7 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await versions.first.get_by_role("button", name="Release").click()
     await versions.first.get_by_role("button", name="Release version 3?").click()
     await expect(versions.first.locator(".tag").first).to_have_text("released")
+    await expect(releases).to_contain_text("every 5 versions and at the end of a run")
     await releases.get_by_role("button", name="Hold releases").click()
     await expect(releases).to_contain_text("on hold")
 
@@ -234,4 +235,20 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     assert await page.locator("#plot .new-run").count() == 1
     await page.locator("#plot > div").press("ArrowLeft")
     assert "held-out loss 2.5\nnew settings: learning_rate = 50" in await page.locator("#tip").inner_text()
+    await page.close()
+
+
+@pytest.mark.parametrize(("mode", "value"), [("secure", "Masked"), ("plain", "Not masked")])
+async def test_privacy_tile_follows_the_mode_and_names_the_threat_model(
+    shown: Shown, tmp_path: Path, mode: str, value: str
+) -> None:
+    copy = tmp_path / "copy.html"
+    copy.write_text(saved_copy(View(fleet="demo", operator="alice", settings={"aggregation": {"mode": mode}}), now=1))
+    page = await shown.browser.new_page(viewport=PHONE)
+    await page.goto(copy.as_uri())
+    tile = page.locator("#figures .card").last
+    assert await tile.locator(".value").inner_text() == value
+    await tile.get_by_text("Threat model").click()
+    assert (Path(__file__).parents[4] / await tile.locator("code").inner_text()).is_file()
+    assert not await is_too_wide(page)
     await page.close()

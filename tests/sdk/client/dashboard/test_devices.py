@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,11 +11,14 @@ import pytest
 from fleetfed_testing.chromium import DESKTOP, PHONE, chromium, complaints, is_too_wide
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
+from fleetfed_testing.waiting import PATIENCE
 from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.sdk.client.dashboard import devices
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.sdk.client.dashboard.server import Dashboard
+from fleetfed.sdk.client.dashboard.trouble import find_trouble
+from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState
 
@@ -44,6 +48,29 @@ async def test_the_headline_and_the_sites_count_the_same_answers(world: World) -
         assert (view.status.accepted, view.sites[0].answered) == (shown, shown)
 
 
+async def test_pages_are_sorted_by_name_after_the_problems(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {f"d-{7 * number % 120}": f"pi-{number}" for number in range(120)}
+    listed = [DeviceSummary(id=each, site="north", state=MemberState.READY) for each in names]
+    listed[98:100] = [replace(each, state=MemberState.LOST) for each in listed[98:100]]
+    world.coordinator.fleet.update_devices("north", DeviceList(devices=tuple(listed)))
+    monkeypatch.setattr(devices, "ask_names", lambda _: names | {"d-unlisted": "PI-99"})
+    client = WorldClient(world)
+    directory = devices.DeviceDirectory()
+    following = asyncio.create_task(directory.follow_names(client))
+    async with asyncio.timeout(PATIENCE):
+        while not (await directory.page(client, {}))["names"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    following.cancel()
+
+    pages = [await directory.page(client, {})]
+    while pages[-1]["next"]:
+        pages.append(await directory.page(client, {"after": pages[-1]["next"]}))
+    shown = [page["names"][row["id"]] for page in pages for row in page["devices"]]
+    assert shown == [f"pi-{number}" for number in (98, 99, *range(98), *range(100, 120))]
+    view = directory.with_names(await Feed(client).look())
+    assert "pi-98, pi-99 (d-93) are lost." in [each.what for each in find_trouble(view, now=0)]
+
+
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_50000_devices_are_searched_filtered_and_paged(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,6 +81,7 @@ async def test_50000_devices_are_searched_filtered_and_paged(world: World, monke
         for each in range(50_000)
     ]
     listed[:60] = [replace(each, state=MemberState.LOST, release=0, software=MARKUP) for each in listed[:60]]
+    listed[-1] = replace(listed[-1], heard=unix_ms() - 5 * 3_600_000)
     world.coordinator.fleet.update_devices("north", DeviceList(devices=tuple(listed)))
     monkeypatch.setattr(devices, "ask_names", lambda _: {each.id: f"till-{each.id[2:]}" for each in listed})
     await world.ask("release.promote", version=1)
@@ -71,6 +99,7 @@ async def test_50000_devices_are_searched_filtered_and_paged(world: World, monke
         await expect(matched).to_contain_text("50,000 names match, but only 1,000")
         await page.get_by_label("Search devices").fill("TILL-49999")
         await expect(rows.locator("th")).to_have_text(["till-49999 d-49999"])
+        await expect(rows.locator(".heard")).to_have_text("5 h ago")
         await page.get_by_label("Filter by state").select_option("lost")
         await expect(matched).to_have_text("No device matches.")
         await page.get_by_role("button", name="List the others").click()

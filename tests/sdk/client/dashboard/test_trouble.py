@@ -60,16 +60,16 @@ def test_offline_site_is_reported_once_instead_of_per_device() -> None:
 def test_lost_devices_are_grouped_by_site() -> None:
     lost = [device(f"d-0{number}", "north", state="lost") for number in range(1, 6)]
     (one,) = trouble(sites=(site("north", lost=1),), devices=(lost[0],))
-    assert one.what == "d-01 in north is lost."
+    assert one.what == "d-01 is lost."
     assert one.why.endswith("Last heard 60 s ago.")
-    (five,) = trouble(sites=(site("north", lost=5),), devices=tuple(lost))
+    (five,) = trouble(sites=(site("north", lost=5), site("south")), devices=tuple(lost))
     assert five.what == "d-01, d-02, d-03 and 2 more in north are lost."
 
 
 def test_few_lost_devices_at_a_large_site_are_not_reported() -> None:
     assert trouble(sites=(site("north", devices=500, lost=9),)) == []
     (found,) = trouble(sites=(site("north", devices=500, lost=90),))
-    assert found.what == "90 devices in north are lost."
+    assert found.what == "90 devices are lost."
 
 
 def test_note_shared_by_several_devices_is_reported_once() -> None:
