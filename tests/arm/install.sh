@@ -46,7 +46,7 @@ for glibc in 17 26 27 28 31 34 35 36; do platforms+=(--platform "manylinux_2_${g
 if [ "$arch" = armhf ]; then
   # By name, because pip would follow the markers of the processor that it runs on.
   # Debian's paho-mqtt is too old, and its wheel is pure Python.
-  wanted=(--no-deps 'paho-mqtt>=2.2,<3' 'prometheus-client>=0.20' 'securesystemslib>=1.3,<2' 'tflite-runtime>=2.14' 'tomlkit>=0.13')
+  wanted=(--no-deps 'paho-mqtt>=2.2,<2.3' 'prometheus-client>=0.20' 'securesystemslib>=1.3,<2' 'tflite-runtime>=2.14' 'tomlkit>=0.13')
   wanted+=('tuf>=7,<8' urllib3)
 else
   wanted=(--constraint "$here/deploy/requirements/constraints.txt" "${here}[device,gateway]")
