@@ -52,6 +52,7 @@ from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training import caches
 from fleetfed.device.training.crashing_models import Probes
+from fleetfed.device.training.delays import Delays
 from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
 from fleetfed.shared.clock import steady_ms, unix_ms
@@ -169,6 +170,10 @@ class DeviceRuntime:
         )
         self._telemetry = TelemetryReporter(started=self._clock(), enabled=config.run.telemetry)
         traffic = self._session.meter.snapshot
+        delays = Delays if process is None else process.delays.total
+        recorder = Recorder(
+            self._status, self._telemetry, traffic=traffic, clock=self._clock, steady=steady, delays=delays
+        )
         self._executor = InstructionExecutor(
             config,
             identity,
@@ -178,7 +183,7 @@ class DeviceRuntime:
             worker=self._worker,
             answers=self._answers,
             announcer=self._announcer,
-            recorder=Recorder(self._status, self._telemetry, traffic=traffic, clock=self._clock, steady=steady),
+            recorder=recorder,
             readiness=self._readiness,
             released=self._releases.directory,
             on_declined=self._queue.put,

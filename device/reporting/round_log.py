@@ -9,6 +9,7 @@ from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.storage.records import Answer, AnswerOutcome
+from fleetfed.device.training.delays import Delays
 from fleetfed.device.worker import RoundLost
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.meter import ByteCount
@@ -27,6 +28,7 @@ class Recorder:
         traffic: Returns the bytes on the connections of this process.
         clock: The fleet's time, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
+        delays: Returns the total time so far that does not count as training time.
     """
 
     def __init__(
@@ -37,12 +39,15 @@ class Recorder:
         traffic: Callable[[], ByteCount],
         clock: Callable[[], int],
         steady: Callable[[], int],
+        delays: Callable[[], Delays] = Delays,
     ) -> None:
         self._status = status
         self._telemetry = telemetry
         self._traffic = traffic
         self._clock = clock
         self._steady = steady
+        self._delays = delays
+        self._delays_at_start = Delays()
 
     @property
     def work_time(self) -> int:
@@ -59,18 +64,21 @@ class Recorder:
 
     def on_training_started(self, plan: Plan) -> None:
         """Start to measure the training time."""
+        self._delays_at_start = self._delays()
         self._status.on_training_started(plan.round, self._clock(), purpose=plan.purpose.kind)
         self._telemetry.on_training_started(self._clock())
         self._status.usage.on_training_started(self._steady())
 
     def on_training_ended(self) -> None:
         """Stop measuring the training time, whatever the result."""
-        self._telemetry.on_training_ended(self._clock())
-        self._status.usage.on_training_ended(self._steady())
+        delay = sum(self._delays().since(self._delays_at_start))
+        self._telemetry.on_training_ended(self._clock() - delay)
+        self._status.usage.on_training_ended(self._steady() - delay)
 
     def on_update_made(self, answer: Answer, update: PreparedUpdate) -> None:
         """Record an update that was signed and stored."""
-        self._status.on_update_made(answer.round, self._clock(), update, size=answer.size)
+        delays = self._delays().since(self._delays_at_start)
+        self._status.on_update_made(answer.round, self._clock(), update, size=answer.size, delays=delays)
         work = f", {update.training.steps} steps, loss {update.training.training_loss:.4f}" if update.training else ""
         _log.info("round %d: update of %d bytes%s", answer.round, answer.size, work)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import os
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
@@ -17,6 +18,7 @@ from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.serving.release import ReleaseState
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
+from fleetfed.device.training.delays import Delays
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.meter import ByteCount
@@ -24,10 +26,13 @@ from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_unsynced
 from fleetfed.shared.trust.policy import PrivacyFloor
 
+_log = logging.getLogger(__name__)
+
 TOUCH_INTERVAL: Final = 60.0
 """Seconds between two changes of the file's time at most; they show that the device runs."""
 MAX_AGE: Final = 3 * TOUCH_INTERVAL
 """Seconds without a change after which the device counts as not running."""
+_NO_DELAYS: Final = Delays()
 _MOST_ROUNDS: Final = 50
 """Rounds in the file, 400 bytes each: every change rewrites the whole file, often to flash memory."""
 _MOST_BYTES: Final = 4 << 20
@@ -101,14 +106,19 @@ class StatusFile:
         """Record that the work for a round with this purpose started."""
         self._row(round_).update(train_started=now, train_ended=0, outcome="training", purpose=purpose)
 
-    def on_update_made(self, round_: int, now: int, update: PreparedUpdate, *, size: int) -> None:
+    def on_update_made(
+        self, round_: int, now: int, update: PreparedUpdate, *, size: int, delays: Delays = _NO_DELAYS
+    ) -> None:
         """Record an update of ``size`` bytes and how its training went."""
-        self._row(round_).update(train_ended=now, update_bytes=size, outcome="sent")
+        started = min(self._row(round_)["train_started"] + delays.waiting, now)
+        self._row(round_).update(train_started=started, train_ended=now, update_bytes=size, outcome="sent")
         if (training := update.training) is None:
             return
-        took = max(0, now - self._row(round_)["train_started"])
+        # The steps that are missing would not read the examples again.
+        trained = max(0, now - started - delays.reading)
+        missing = trained * max(training.planned - training.steps, 0) / max(training.steps, 1)
         self._row(round_).update(
-            work_time=round(took * max(training.planned, training.steps) / max(training.steps, 1)),
+            work_time=now - started + round(missing),
             steps=training.steps,
             loss=round(training.training_loss, 6),
             weight=update.weight,
@@ -228,7 +238,7 @@ class StatusFile:
         """Load the rounds and counts of earlier runs; without them if the file is missing or corrupt."""
         try:
             if self._path.stat().st_size > _MOST_BYTES:
-                return
+                raise ValueError("it is too large")
             status = json.loads(self._path.read_text())
             self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MOST_ROUNDS:])
             for reason, count in status["rejected"].items():
@@ -240,5 +250,7 @@ class StatusFile:
             if status["release"]["held_back"]:
                 version, reason, detail = (status["release"][key] for key in ("version", "held_back", "detail"))
                 self.release = ReleaseState(int(version), str(HeldBack(reason)), str(detail))
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except FileNotFoundError:
             return
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            _log.warning("cannot read %s (%s). Its history and counts start again", self._path, error)

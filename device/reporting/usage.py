@@ -36,7 +36,7 @@ class UsageMeter:
     def on_training_ended(self, now: int) -> None:
         """Stop counting training time, whatever the result."""
         if self._training_since is not None:
-            self._training += now - self._training_since
+            self._training += max(0, now - self._training_since)
             self._training_since = None
 
     def report(self, traffic: ByteCount) -> Usage:

@@ -33,7 +33,7 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import Signals, Trainer, Work
 from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import FleetFedError
-from fleetfed.shared.system import memory, plugins, progress
+from fleetfed.shared.system import memory, plugins, priority, progress
 
 _log = logging.getLogger("fleetfed.device.training.child")
 
@@ -72,6 +72,7 @@ class Heartbeat(NamedTuple):
         processor: CPU time so far, in seconds.
         resident, peak: resident memory now and at most, in bytes.
         is_reading, left_out: as in `Reading`, for the current work.
+        read_seconds: the value of `Reading.seconds`.
     """
 
     steps: int = 0
@@ -80,6 +81,7 @@ class Heartbeat(NamedTuple):
     peak: int = 0
     is_reading: bool = False
     left_out: tuple[int, bool] | None = None
+    read_seconds: float = 0.0
 
 
 class Returned(NamedTuple):
@@ -139,8 +141,7 @@ def main(channel: int, lifeline: int, trace: int) -> NoReturn:
     faulthandler.enable(trace, all_threads=False)
     faulthandler.register(DUMP_STACK, trace, all_threads=False)
     # When memory runs out, the kernel kills this process and not the device.
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    priority.offer_to_oom_killer(1000)
     memory.configure_allocator()
     _Server(socket.socket(fileno=channel)).serve()
 
@@ -233,7 +234,7 @@ class _Server:
 
     def _send_heartbeat(self) -> None:
         peak = round(memory.peak_mb() * 1e6)
-        reading = READING.is_active, READING.left_out
+        reading = READING.is_active, READING.left_out, READING.seconds
         self._send(Heartbeat(progress.steps(), time.process_time(), memory.resident_bytes(), peak, *reading))
 
     def _send(self, message: object) -> None:

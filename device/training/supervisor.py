@@ -35,8 +35,9 @@ from typing import Any, Final, TypeVar
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training import child
 from fleetfed.device.training.child import Heartbeat, Raised, Returned, Setup, Signal, UserCodeError
+from fleetfed.device.training.delays import DelayMeter
 from fleetfed.device.training.trainer import Signals, Trainer, TrainingCancelledError, Work
-from fleetfed.device.training.work import ModelWork
+from fleetfed.device.training.work import ModelWork, Start
 from fleetfed.shared import clock
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import logs, memory
@@ -50,6 +51,8 @@ IDLE_SECONDS = 60.0
 CANCEL_SECONDS = 20.0
 """Least time without progress after which cancelled work counts as hung."""
 _POLL: Final = 0.05
+_LONG_START: Final = 1.0
+"""Seconds of starting after which the gateway is asked to wait, as it is for a long reading."""
 _FROZEN: Final = 5.0
 """Seconds between two polls that show that the device itself did not run."""
 _COMMAND: Final = "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
@@ -106,9 +109,10 @@ class TrainerProcess:
         failed: set when the process fails. The caller clears it when it trusts the user's code again.
         resident: memory of the process in bytes; 0 while there is none.
         peak: the most memory that any of the processes held, in bytes.
-        reads_long: whether a heartbeat has found the current work reading examples.
+        delays: the time of this task's work that was not training time.
+        reads_long: whether the current work is late, because reading examples or starting the process took long.
         left_out: as in `Reading`, for this task.
-        on_reading: called when a heartbeat changes one of these two.
+        on_reading: called when one of these two changes.
     """
 
     def __init__(self, config: DeviceConfig, directory: Path, slot: ProcessSlot | None = None) -> None:
@@ -120,6 +124,7 @@ class TrainerProcess:
         self._longest_pause = 0.0
         self.hang_seconds = config.run.hang_seconds
         self.failed = self.reads_long = False
+        self.delays = DelayMeter()
         self.left_out = 0, False
         self.on_reading: Callable[[], None] = lambda: None
         self.resident = self.peak = 0
@@ -138,11 +143,12 @@ class TrainerProcess:
             UserCodeError: the work raised an unexpected exception.
             FleetFedError: as the work raised it.
         """
-        with self._turn(work, signals) as due:
+        asked_at = time.monotonic()
+        with self._turn(work, signals):
             if self._slot.idle is not None:
                 self._slot.idle.cancel()
             try:
-                reply = self._exchange(due, signals)
+                reply = self._start_and_do(work, signals, asked_at)
             except ProcessFailedError:
                 self.failed = True
                 raise
@@ -160,19 +166,30 @@ class TrainerProcess:
         return result
 
     @contextlib.contextmanager
-    def _turn(self, work: Work[Any], signals: Signals) -> Iterator[Work[Any]]:
-        """Wait until no other task uses the process; provide the work, whose training time starts only now."""
-        began = time.monotonic()
-        while not self._slot.lock.acquire(timeout=_POLL):
-            if self._closed.is_set():
-                raise ProcessClosedError
-            if isinstance(work, ModelWork) and signals.cancelled():
-                raise TrainingCancelledError
+    def _turn(self, work: Work[Any], signals: Signals) -> Iterator[None]:
+        """Wait until no other task uses the process, and keep it for the block."""
+        with self.delays.waiting():
+            while not self._slot.lock.acquire(timeout=_POLL):
+                if self._closed.is_set():
+                    raise ProcessClosedError
+                if isinstance(work, ModelWork) and signals.cancelled():
+                    raise TrainingCancelledError
         try:
-            waited = time.monotonic() - began
-            yield replace(work, until=work.until + waited) if isinstance(work, ModelWork) else work
+            yield
         finally:
             self._slot.lock.release()
+
+    def _start_and_do(self, work: Work[Any], signals: Signals, asked_at: float) -> Returned | Raised:
+        """Wait until the process is ready, then do the work. Its training time starts only then."""
+        card = work.card if isinstance(work, ModelWork) else None
+        with self.delays.waiting():
+            reply = self._exchange(Start(card), signals)
+        if isinstance(reply, Raised):
+            return reply
+        if isinstance(work, ModelWork):
+            waited = time.monotonic() - asked_at
+            work = replace(work, until=work.until + waited)
+        return self._exchange(work, signals)
 
     def close(self) -> None:
         """End any work in progress, permanently, and the process unless another task uses it. Any thread may call."""
@@ -242,6 +259,7 @@ class TrainerProcess:
                     return message
                 before, process.heartbeat = process.heartbeat, message
                 clock.add_processor_time(message.processor - before.processor)
+                self.delays.add_reading(message.read_seconds - before.read_seconds)
                 self.resident, self.peak = message.resident, max(self.peak, message.peak)
                 reading = self.reads_long or message.is_reading, message.left_out or self.left_out
                 if reading != (self.reads_long, self.left_out):
@@ -251,6 +269,9 @@ class TrainerProcess:
             # A process that the user's code forked may keep the socket open.
             elif process.has_ended():
                 raise EOFError
+            if not self.reads_long and self.delays.current_wait() > _LONG_START:
+                self.reads_long = True
+                self.on_reading()
             if hang := watch.find_hang(cancelled=Signal.CANCEL not in unsent):
                 process.request_stack()
                 remedy = "Check the data function and the trainer. If they are just slow, increase run.hang_seconds"

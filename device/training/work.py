@@ -123,6 +123,18 @@ class Train(ModelWork):
 
 
 @dataclass(frozen=True, slots=True)
+class Start:
+    """Return once the process has its trainer, and the runtime for the model with this card, if there is one."""
+
+    card: ModelCard | None
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> None:
+        """Raise as `TfliteTrainer.check_runtime`."""
+        if self.card is not None and isinstance(trainer, TfliteTrainer):
+            trainer.check_runtime(self.card)
+
+
+@dataclass(frozen=True, slots=True)
 class CheckData:
     """Check that the data can be trained on, by the model with this card or, before there is one, by any."""
 

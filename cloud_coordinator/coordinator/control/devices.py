@@ -78,7 +78,9 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
         found.append(f"latest model held back: {device.held_back}")
     if device.transfer and device.state is not MemberState.LOST:
         is_reading = device.transfer == READING_DATA
-        found.append("delayed by reading its data" if is_reading else f"{device.transfer}: {device.transfer_percent} %")
+        found.append(
+            "delayed by starting or reading data" if is_reading else f"{device.transfer}: {device.transfer_percent} %"
+        )
     if device.skipped:
         found.append(f"skips: {device.skipped}{f' ({device.unusable})' if device.unusable else ''}")
     if device.id in quarantined:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fleetfed_testing.device_driver import answer
+from fleetfed_testing.device_driver import UPDATE, answer
+from fleetfed_testing.small_models import manifest_of, plan_for, small_model
 
 from fleetfed.device.reporting.round_log import Recorder
 from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import AnswerOutcome
+from fleetfed.device.training.delays import Delays
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
@@ -56,3 +59,27 @@ def test_telemetry_counts_a_result_only_if_the_update_is_void(tmp_path: Path) ->
 def test_rejected_message_is_counted_in_status_and_telemetry(tmp_path: Path) -> None:
     status, telemetry = recorded(tmp_path, lambda each: each.count_rejection(RejectReason.LATE, "", None))
     assert status["rejected"] == telemetry.rejected == {"late": 1}
+
+
+def test_start_and_reading_are_neither_training_time_nor_extrapolated(tmp_path: Path) -> None:
+    now = 1000
+    delays = Delays(waiting=7, reading=9)
+    status = StatusFile(tmp_path / "status.json", device="d-1", software="test")
+    telemetry = TelemetryReporter(started=0)
+    recorder = Recorder(
+        status, telemetry, traffic=ByteCount, clock=lambda: now, steady=lambda: now, delays=lambda: delays
+    )
+    data, card = small_model()
+    plan = plan_for(card, manifest_of(data, card, version=1, sha256=bytes(32))[0])
+    recorder.on_training_started(plan)
+    now += 40_000 + 3000 + 500
+    delays = Delays(waiting=40_007, reading=3009)
+    recorder.on_training_ended()
+    assert UPDATE.training is not None
+    one_step_of_24 = replace(UPDATE, training=replace(UPDATE.training, planned=24))
+    recorder.on_update_made(answer(plan.round), one_step_of_24)
+    report = telemetry.report(
+        now, wire=ByteCount(), model_version=1, released_version=1, spending=PrivacySpending(), cpu=0, memory=0, peak=0
+    )
+    assert recorder.work_time == 3000 + 24 * 500
+    assert report.trained == recorder.usage().training == 500

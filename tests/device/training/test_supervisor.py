@@ -296,6 +296,30 @@ def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_p
         assert float((quick / "until").read_text()) > began + 0.2
 
 
+def test_slow_start_is_announced_and_does_not_use_the_time_budget(tmp_path: Path) -> None:
+    waits = f"while not Path({str(tmp_path / 'go')!r}).exists(): time.sleep(0.005)"
+    (tmp_path / "slow_import.py").write_text(TAKES_TURNS + waits)
+    settings = DeviceConfig(
+        identity=tmp_path, state=tmp_path, broker=DeviceEndpoint(host="h"), trainer="slow_import:Trainer"
+    )
+    plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
+    work = Train(
+        plan=plan,
+        training=plan.train.training,
+        card=CARD,
+        model=tmp_path,
+        rng=np.random.default_rng(0),
+        compared=(),
+        until=time.monotonic(),
+    )
+    with closing(TrainerProcess(settings, tmp_path)) as process:
+        # The import ends only once the delay is announced, which happens after a second.
+        process.on_reading = (tmp_path / "go").touch
+        process.run(work, Signals())
+    assert float((tmp_path / "until").read_text()) > work.until + 1
+    assert process.delays.total().waiting >= 1000
+
+
 @pytest.mark.parametrize(("attribute", "expected"), [("", DataError), ("__init__", UserCodeError)])
 def test_reply_may_use_getattr_only_for_an_enum_member_as_debian_12_does(
     monkeypatch: pytest.MonkeyPatch, attribute: str, expected: type[Exception]

@@ -113,5 +113,5 @@ def test_devices_that_skip_examples_have_a_note_and_are_found_by_its_reason() ->
     found = list_devices({"g": DeviceList(devices=devices)}, ListDevices(reason=skips), away=(), quarantined=(), now=1)
     assert [row.notes for row in found.devices] == [
         ("skips: unusable_examples",),
-        ("delayed by reading its data", "skips: unusable_examples (3)"),
+        ("delayed by starting or reading data", "skips: unusable_examples (3)"),
     ]
