@@ -27,6 +27,7 @@ from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedE
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.runtime import describe_runtime
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.metric import Score
@@ -78,6 +79,7 @@ def check(
         if latest is None:
             if isinstance(trainer, TfliteTrainer):
                 trainer.check_runtime(None)
+            yield from _describe_runtime(trainer, None)
             yield _without_model(config)
             return
         version, card, file = latest
@@ -124,6 +126,7 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
         trainer = make_trainer(own)
         if path == card_file and not model_file.exists():
             yield f"model      {card.name}, {card.parameters} parameters"
+            yield from _describe_runtime(trainer, card)
             yield f"data       {trainer.prepare(card)}"
         else:
             yield from _test_training(config, trainer, card, model_file if path == card_file else path, f"of {path}")
@@ -132,6 +135,7 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
 def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
     """Read the data, train one step and describe the update; yield a line for each."""
     yield f"model      {card.name} {which}, {card.parameters} parameters, {card.file_bytes} bytes"
+    yield from _describe_runtime(trainer, card)
     try:
         yield f"data       {trainer.prepare(card)}"
     except DataError as error:
@@ -150,6 +154,11 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
         score = f"{card.metric} {Score(card.metric, trained.holdout_score, baseline=measure_baseline(trainer, card))}"
         yield f"holdout    {score} on {trained.holdout_examples} examples, loss {trained.holdout_loss:.4f}"
     yield _describe_update(trained, card)
+
+
+def _describe_runtime(trainer: Trainer, card: ModelCard | None) -> Iterator[str]:
+    if isinstance(trainer, TfliteTrainer) and trainer.needs_runtime(card):
+        yield f"runtime    {describe_runtime()}"
 
 
 def _without_model(config: DeviceConfig) -> str:

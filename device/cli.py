@@ -283,7 +283,7 @@ def _run_several(options: argparse.Namespace) -> int:
 
 
 def _check(options: argparse.Namespace) -> int:
-    configure_logging("device", "error")
+    configure_logging("device", "warning")
     # The settings can name code, and so can a module next to them.
     reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
     config = _load_config(options.config, for_data=options.json or options.model is not None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,8 @@ from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
+
+_log = logging.getLogger(__name__)
 
 _ENDINGS: Final = (".keras", ".h5", ".hdf5")
 _TARGETS: Final = 256
@@ -62,6 +65,8 @@ def build(source: str, *options: str, y: Any = None) -> BuiltModel:
             raise ConfigError(
                 f"building {source} failed: {done.stderr[-2000:] or f'exit code {done.returncode}'}"
             ) from None
+        if done.stderr:
+            _log.warning("building %s printed: %s", source, done.stderr.strip())
         if "error" in said:
             raise ConfigError(said["detail"])
         data, card = Path(said["model"]).read_bytes(), Path(said["card"]).read_bytes()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +34,8 @@ from fleetfed.shared.system import console
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, Outcome
 from fleetfed.shared.wire.metric import Best, Score
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _ASK_EVERY: Final = 0.5
@@ -195,7 +198,8 @@ class Fleet:
         if best.version != latest:
             try:
                 model = self._connected(lambda client: download_version(client, best.version)).data
-            except RejectedError:
+            except RejectedError as error:
+                _log.warning("the run lacks its best model, version %d: %s", best.version, error)
                 return run
         return replace(run, best_model=model, best_rounds=rounds)
 

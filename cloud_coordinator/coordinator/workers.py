@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Final, TypeVar
@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 from fleetfed.shared.clock import add_processor_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.system import extras
+from fleetfed.shared.system import extras, priority
 
 _log = logging.getLogger(__name__)
 
@@ -198,9 +198,7 @@ def _become_worker() -> None:
     """Leave the processor and Ctrl-C to the coordinator, and exit if it is killed."""
     # Tasks use no linear algebra, and numpy would start a thread per core when they import it.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
-    # A systemd sandbox may forbid this.
-    with suppress(PermissionError):
-        os.nice(10)
+    priority.lower(10)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = multiprocessing.parent_process()
     assert parent is not None

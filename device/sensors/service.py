@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import IO, Final
 
 import numpy as np
@@ -38,6 +37,7 @@ from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.model.series import Series
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.schema import build
+from fleetfed.shared.system import priority
 
 _log = logging.getLogger("fleetfed.device.sensors.service")
 
@@ -198,8 +198,7 @@ def main() -> int:
     pipe = os.fdopen(os.dup(0), "rb")
     setup: Setup = pickle.load(pipe)  # noqa: S301 - from the device
     setup.configure_logging()
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("500")
+    priority.offer_to_oom_killer(500)
 
     def keeps_running() -> bool:
         # The device restarts this process if the model never returns.
@@ -213,8 +212,7 @@ def main() -> int:
             service.training = pickle.load(pipe)  # noqa: S301 - from the device
             threading.Thread(target=_follow_device, args=(pipe, service, stop), daemon=True).start()
             # A flood then takes little of the CPU time that a training needs.
-            with suppress(OSError):
-                os.nice(_NICENESS)
+            priority.lower(_NICENESS)
             asyncio.run(service.run(keeps_running))
     except (FleetFedError, OSError) as error:
         _log.error("the sensor process has failed: %s", error)

@@ -26,7 +26,7 @@ from numpy.typing import ArrayLike
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+from fleetfed.shared.model.runtime import make_interpreter
 
 _log = logging.getLogger(__name__)
 
@@ -213,7 +213,7 @@ class CurrentModel:
 
     def _open(self, path: Path, inputs: list[dict[str, Any]]) -> Any:
         """Return the function for inference after a first run, which allocates its memory and verifies it."""
-        with path.open("rb"), silent_stderr():
+        with path.open("rb"):
             runtime = make_interpreter(num_threads=self._threads, model_path=str(path))
             run = runtime.get_signature_runner("infer")
             run(**{each["name"]: np.zeros((1, *each["shape"]), each["dtype"]) for each in inputs})

@@ -57,7 +57,10 @@ def compare_versions(
         return None
     try:
         scores = np.array([trainer.measure(card, file, interrupted)[:MAX_COMPARED] for file in files], dtype=np.float64)
-    except (HeldBackError, InterruptedCheckError):
+    except InterruptedCheckError:
+        return None
+    except HeldBackError as error:
+        _log.warning("two versions cannot be compared, so the update lacks their scores: %s", error.detail)
         return None
     # The user's own trainer may raise anything.
     except Exception:  # noqa: BLE001

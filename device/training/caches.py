@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.shared.data import cache, media, sources, store
 from fleetfed.shared.data.feature_store import FeatureStore
+from fleetfed.shared.system.logs import warn_once
+
+_log = logging.getLogger(__name__)
 
 _DIRECTORY: Final = "decoded"
 _FEATURES: Final = "features.db"
@@ -39,11 +42,16 @@ def sweep(config: DeviceConfig, stop: threading.Event) -> None:
     swept: object = None
     while not stop.is_set():
         cache.delete_orphans(config.state / _DIRECTORY, media.listing(path) if path else ())
-        with suppress(OSError):
+        try:
             # A training in progress may still add the features of an example that is gone.
             if (state := (features.stat().st_mtime_ns, sources.stamp(config.data))) != swept:
                 FeatureStore(features, config.data).sweep(check=swept is None)
                 swept = state
+        except FileNotFoundError:
+            # Only a model with a frozen base has features.
+            pass
+        except OSError as error:
+            warn_once(_log, f"cannot delete the cached features of deleted examples: {error}")
         for _ in range(math.ceil(SWEEP_SECONDS / STORE_SWEEP_SECONDS)):
             if stop.wait(min(SWEEP_SECONDS, STORE_SWEEP_SECONDS)) or (path and store.is_store(path)):
                 break

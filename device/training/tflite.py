@@ -99,14 +99,17 @@ class TfliteTrainer:
         self.check_runtime(card)
         return self.data.describe(card)
 
+    def needs_runtime(self, card: ModelCard | None) -> bool:
+        """Return whether this model needs the TFLite runtime. Without a card, it does unless there is a module."""
+        return bool(card.signatures) if card else self.module is None
+
     def check_runtime(self, card: ModelCard | None) -> None:
-        """Load the TFLite runtime if this model needs it. Without a card, it is needed unless there is a module.
+        """Load the TFLite runtime if this model needs it.
 
         Raises:
             DataError: `NO_RUNTIME`.
         """
-        is_needed = bool(card.signatures) if card else self.module is None
-        if not is_needed:
+        if not self.needs_runtime(card):
             return
         try:
             load_runtime()

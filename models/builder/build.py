@@ -6,7 +6,6 @@ TensorFlow is imported by the functions, not by the module: the command line lis
 from __future__ import annotations
 
 import hashlib
-import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -28,7 +27,7 @@ from fleetfed.models.builder.assembly import (
     with_base,
     with_default_scaling,
 )
-from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
+from fleetfed.models.builder.environment import keras_settings, quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.models.builder.names import valid_name
 from fleetfed.shared.model.card import (
@@ -228,7 +227,7 @@ def build_from_source(
     """
     # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
     key = b"" if "keras" in sys.modules else _key_of_file(source, name=name, loss=loss, **options)
-    if key and (found := cache.load(key + _keras_settings())):
+    if key and (found := cache.load(key + keras_settings())):
         data, card, *notes = found
         built = BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(each.decode() for each in notes))
         for note in built.notes:
@@ -241,7 +240,7 @@ def build_from_source(
     # A training script may have saved the file again while TensorFlow started.
     if key and key == _key_of_file(source, name=name, loss=loss, **options):
         notes = [each.encode() for each in built.notes]
-        cache.store(key + _keras_settings(), [built.data, built.card.encode(), *notes])
+        cache.store(key + keras_settings(), [built.data, built.card.encode(), *notes])
     return built
 
 
@@ -262,15 +261,6 @@ def _key_of_file(source: str, **options: Any) -> bytes:
         return b""
     targets = None if y is None else (y.dtype.descr, y.shape, hashlib.sha256(y.tobytes()).digest())
     return repr((hashlib.sha256(content).digest(), path.stem, targets, sorted(options.items()))).encode()
-
-
-def _keras_settings() -> bytes:
-    """Return the user's keras.json, whose ``epsilon`` and ``floatx`` become part of a converted file."""
-    home = os.environ.get("KERAS_HOME") or os.path.expanduser("~/.keras")
-    try:
-        return Path(home, "keras.json").read_bytes()
-    except OSError:
-        return b""
 
 
 def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPaths:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib.metadata
+import logging
 import os
 from collections.abc import Sequence
 from functools import cache
@@ -17,7 +18,10 @@ from typing import Final
 import msgpack
 
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
+from fleetfed.shared.system.logs import warn_once
 from fleetfed.shared.version import VERSION
+
+_log = logging.getLogger(__name__)
 
 MOST_BYTES: Final = 512 << 20
 _SUFFIX: Final = ".built"
@@ -62,16 +66,21 @@ def store(key: bytes, parts: Sequence[bytes]) -> None:
     path = _path(key)
     if path is None or sum(map(len, parts)) > MOST_BYTES // 2:
         return
-    with contextlib.suppress(OSError):
+    try:
         # An entry holds a model's weights, and becomes code that devices run.
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(path, add_checksum(msgpack.packb([path.name, *parts])), mode=0o600)
         _trim(path.parent)
+    except OSError as error:
+        warn_once(_log, f"cannot cache models in {path.parent}: {error.strerror}. Set FLEETFED_CACHE")
 
 
 def _path(key: bytes) -> Path | None:
     root = directory()
-    if root is None or _is_open_to_others(root):
+    if root is None:
+        return None
+    if _is_open_to_others(root):
+        warn_once(_log, f"the model cache {root} is not used, because another account can write to it")
         return None
     return root / f"{hashlib.sha256(_toolchain() + key).hexdigest()}{_SUFFIX}"
 

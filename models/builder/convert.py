@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 
 import numpy as np
@@ -10,13 +9,13 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from fleetfed.models.builder.base import Base
+from fleetfed.models.builder.environment import quiet_converter
 from fleetfed.models.builder.flatfile import rework
 from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.rejected import named_in
 from fleetfed.models.builder.sentinels import with_sentinels
 from fleetfed.models.builder.signatures import Signatures
-from fleetfed.shared.model.runtime import silent_stderr
 from fleetfed.shared.model.table import TensorSlot
 
 
@@ -45,8 +44,7 @@ def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tupl
 def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
     functions = signatures.functions()
     try:
-        with warnings.catch_warnings(), silent_stderr():
-            warnings.simplefilter("ignore")
+        with quiet_converter():
             converter = tf.lite.TFLiteConverter.from_concrete_functions(functions, signatures.state)
             converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]
             converter.experimental_enable_resource_variables = True

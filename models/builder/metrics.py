@@ -32,7 +32,8 @@ def read_metrics(model: Any, outputs: Sequence[Output]) -> tuple[tuple[Metric, .
         return (), []
     try:
         # Keras shows the metrics only together with the loss and the optimizer, and warns about any lambda in them.
-        with warnings.catch_warnings(action="ignore"):
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message="The object being serialized includes a `lambda`")
             config = model.get_compile_config()
     except (TypeError, NotImplementedError):
         return (), [

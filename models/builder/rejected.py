@@ -11,11 +11,11 @@ from typing import Any
 
 import tensorflow as tf
 
+from fleetfed.models.builder.environment import quiet_converter
 from fleetfed.models.builder.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.replay import copied
 from fleetfed.models.builder.rules import BACKWARD, FORWARD
 from fleetfed.models.builder.trace import READ, Program
-from fleetfed.shared.model.runtime import silent_stderr
 
 Tensor = Any
 
@@ -56,7 +56,7 @@ def rejected_operations(program: Program) -> list[UnsupportedOperationError]:
     converter = tf.lite.TFLiteConverter.from_concrete_functions([function], tf.Module())
     converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]
     try:
-        with silent_stderr():
+        with quiet_converter():
             converter.convert()
     # TensorFlow has no public name for what its converter raises.
     except Exception as error:  # noqa: BLE001

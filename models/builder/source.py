@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import json
+import logging
 import re
 import sys
 import traceback
@@ -18,6 +19,8 @@ from fleetfed.models.builder.problems import reason_of
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import plugins
+
+_log = logging.getLogger(__name__)
 
 _KERAS_DEFAULT = re.compile(r"(sequential|functional|model)(_\d+)?")
 """Names that Keras gives to a model without one."""
@@ -74,11 +77,9 @@ def _load_file(path: Path, compiled: bool) -> Any:
         raise ConfigError(f"model file {path} is corrupt or is not a Keras file; save or copy it again")
     try:
         with quiet():
-            if not compiled:
-                # The optimizer and the metrics still apply, unless the loss keeps them from loading.
-                with contextlib.suppress(Exception):
-                    return keras.models.load_model(path)
-            return keras.models.load_model(path, compile=compiled)
+            if compiled:
+                return keras.models.load_model(path)
+            return _load_without_loss(path)
     # Keras documents no set of errors for a file that it cannot read.
     except Exception as error:
         if (version := _keras_version(path)).startswith(("1.", "2.")):
@@ -92,6 +93,18 @@ def _load_file(path: Path, compiled: bool) -> Any:
             "a function that builds or loads it (see custom_objects and safe_mode in keras.models.load_model). Then "
             "pass that function as file.py:function"
         ) from error
+
+
+def _load_without_loss(path: Path) -> Any:
+    """Load a model whose loss is replaced. Its optimizer and its metrics still apply, if they can be loaded."""
+    import keras
+
+    try:
+        return keras.models.load_model(path)
+    except Exception as error:  # noqa: BLE001 - Keras documents no set of errors
+        model = keras.models.load_model(path, compile=False)
+        _log.warning("%s is used without its compiled optimizer and metrics (%s)", path, reason_of(error))
+        return model
 
 
 def _keras_version(path: Path) -> str:

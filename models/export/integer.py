@@ -59,7 +59,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
             yield [np.asarray(part)[None] for part in parts]
 
     try:
-        with environment.quiet():
+        with environment.quiet_converter():
             calibrated = Calibrator(plain).calibrate(feeds)
             quantized = mlir_quantize(
                 calibrated, fully_quantize=True, input_data_type=tf.int8, output_data_type=tf.int8

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import pickle
 import resource
@@ -19,9 +20,12 @@ from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_o
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import FleetFedError
 
+_log = logging.getLogger(__name__)
+
 _BASE_SECONDS: Final = 30
 _SECONDS_PER_MB: Final = 30
 """Together the limit of CPU time for a batch of 16. Real models take less than a tenth of it on a laptop."""
+_MAX_LINES: Final = 20
 _LEAST_MEMORY: Final = 4 << 30
 
 
@@ -51,6 +55,9 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
         )
         if done.returncode:
             raise CannotBuildError(options.name, [_crash(done.returncode, done.stderr, seconds)])
+        for line in dict.fromkeys(done.stderr.decode(errors="replace").splitlines()[:_MAX_LINES]):
+            # The runtime quotes names from the file, which may hold control characters.
+            _log.warning("the importer printed %r", line[:300])
         result = pickle.loads(answer.read_bytes())  # noqa: S301 - our own child wrote it
     if isinstance(result, BuiltModel):
         return result

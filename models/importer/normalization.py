@@ -17,7 +17,7 @@ from fleetfed.models.importer.program import EPSILON, NORMALIZATION, Weight
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+from fleetfed.shared.model.runtime import make_interpreter
 
 Floats = NDArray[np.float32]
 
@@ -46,8 +46,7 @@ def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequen
     sums: dict[str, NDArray[np.float64]] = {}
     for example in examples:
         feeds = {str(at): np.asarray(values, np.float32).reshape(1, -1) for at, values in enumerate(example)}
-        with silent_stderr():
-            outputs = runner(**feeds)
+        outputs = runner(**feeds)
         for name, pixels in outputs.items():
             moments = np.array([pixels.mean(0, np.float64), np.square(pixels).mean(0, np.float64)])
             sums[name] = sums.get(name, 0) + moments
@@ -78,8 +77,7 @@ def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
         replay.feed({number: Tensor.of(graph, graph.input(str(at), (size,), batched=True))})
     replay.compute(layer.nodes[0].outputs[0] for layer in layers)
     graph.add_signature("measure", list(graph.inputs), measured)
-    with silent_stderr():
-        return make_interpreter(model_content=file.encode()).get_signature_runner()
+    return make_interpreter(model_content=file.encode()).get_signature_runner()
 
 
 def fold(layer: Layer, kernel: Floats, bias: Floats, weights: Mapping[str, Floats]) -> tuple[Floats, Floats]:

@@ -14,7 +14,7 @@ from fleetfed.models.export.graph import encode
 from fleetfed.models.importer.network import Network, parse_original
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+from fleetfed.shared.model.runtime import make_interpreter
 
 
 class Original:
@@ -32,10 +32,9 @@ class Original:
     def __init__(self, data: bytes, network: Network, tensors: Collection[int]) -> None:
         self._inputs = list(network.inputs.values())
         try:
-            with silent_stderr():
-                content = _shortened(data, self._inputs, list(tensors))
-                self._interpreter = make_interpreter(model_content=content, delegate=False)
-                self._interpreter.allocate_tensors()
+            content = _shortened(data, self._inputs, list(tensors))
+            self._interpreter = make_interpreter(model_content=content, delegate=False)
+            self._interpreter.allocate_tensors()
         except (ValueError, RuntimeError) as error:
             raise _rejected(error) from error
 

@@ -18,7 +18,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
-from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+from fleetfed.shared.model.runtime import make_interpreter
 
 _FLOAT_TOLERANCE: Final = 2e-3
 """The relative error of an output that float32 explains. What is right usually lies below 1e-5."""
@@ -94,9 +94,8 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
         for number, y in zip(node.outputs, replay.run(node), strict=True):
             results[str(number)] = (y.reshape(1, -1) * 1.0).value
     graph.add_signature("operators", list(graph.inputs), results)
-    with silent_stderr():
-        runner = make_interpreter(model_content=file.encode(), delegate=False).get_signature_runner()
-        found = runner(**{name: fed[int(name.removeprefix("in"))] for name in graph.inputs})
+    runner = make_interpreter(model_content=file.encode(), delegate=False).get_signature_runner()
+    found = runner(**{name: fed[int(name.removeprefix("in"))] for name in graph.inputs})
     for node in nodes:
         is_quantized = any(network.tensors[each].grid for each in node.inputs)
         for number in node.outputs:

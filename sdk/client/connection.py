@@ -26,15 +26,14 @@ from fleetfed.sdk.client.locks import own_client_id
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import SessionLostError
+from fleetfed.shared.mqtt.library_log import LIBRARY_LOG
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 _GOODBYE: Final = 0.5
 """Seconds to wait until the DISCONNECT has left."""
-
-_library_log = logging.getLogger(f"{__name__}.aiomqtt")
-# aiomqtt logs a traceback for the broker's answer to a cancelled call. Real failures arrive as exceptions.
-_library_log.setLevel(logging.CRITICAL)
 
 
 def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
@@ -71,8 +70,7 @@ class Connection:
         self._on_message = on_message
         self._held = contextlib.ExitStack()
         self._loop = _BlockingLoop()
-        # After a lost connection aiomqtt leaves exceptions that nobody retrieves.
-        self._loop.set_exception_handler(lambda _, context: _library_log.debug("%s", context))
+        self._loop.set_exception_handler(_log_leftover)
         self._closing: asyncio.Future[None] = self._loop.create_future()
         self.opened: asyncio.Future[None] = self._caller.create_future()
         self.ended = in_daemon_thread(partial(self._run, config))
@@ -158,8 +156,13 @@ class Connection:
             websocket_path=config.websocket or None,
             proxy=aiomqtt.ProxySettings(**proxy) if proxy else None,
             socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)],
-            logger=_library_log,
+            logger=LIBRARY_LOG,
         )
+
+
+def _log_leftover(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an exception that nobody retrieves. aiomqtt leaves some after a lost connection, which `ended` reports."""
+    _log.info("%s: %r", context["message"], context.get("exception"))
 
 
 def _resolve(future: asyncio.Future[T], function: Callable[[], T]) -> None:

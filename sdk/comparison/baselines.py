@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -17,7 +18,10 @@ from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.system.logs import warn_once
 from fleetfed.shared.wire.messages import Training
+
+_log = logging.getLogger(__name__)
 
 FEDAVG: Final = "float32 FedAvg"
 CENTRAL: Final = "central"
@@ -41,7 +45,8 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
         for name, training in each.participants.items():
             try:
                 trained = devices.trainer(name).train(devices.task(name, each.number, training))
-            except TrainingDeclinedError:
+            except TrainingDeclinedError as error:
+                warn_once(_log, f"a round of the FedAvg baseline leaves out device {name}: {error.reason}")
                 continue
             if np.isfinite(trained.delta).all():
                 total += trained.examples * trained.delta.astype(np.float64)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -18,7 +18,10 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.table import split_weights
+from fleetfed.shared.system.logs import warn_once
 from fleetfed.shared.wire.messages import Training
+
+_log = logging.getLogger(__name__)
 
 Evaluate = Callable[[dict[str, Floats]], Mapping[str, float]]
 """Returns metrics by name, for a model's tensors by name."""
@@ -59,8 +62,10 @@ def _ask_trainers(devices: Devices, weights: Floats) -> Measurement:
     devices.load(weights)
     for name in devices.experiment.devices:
         if isinstance(trainer := devices.trainer(name), EvaluatingTrainer):
-            with suppress(TrainingDeclinedError):
+            try:
                 found.append(trainer.evaluate(devices.task(name, 0, Training())))
+            except TrainingDeclinedError as error:
+                warn_once(_log, f"the comparison's scores leave out device {name}: {error}")
     if not any(examples := [each.examples for each in found]):
         raise ConfigError(
             f"cannot score model {card.name}: it has only weights, and no trainer evaluated any examples. Add "

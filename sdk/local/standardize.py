@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
@@ -23,6 +24,8 @@ from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.metric import Metric
+
+_log = logging.getLogger(__name__)
 
 _SMALL: Final = 0.01
 _LARGE: Final = 5.0
@@ -67,7 +70,8 @@ def _of_targets(card: ModelCard, devices: Sequence[Examples]) -> Statistics | No
 def _statistics(arrays: Sequence[Array]) -> Statistics | None:
     try:
         return statistics(list(arrays), bins=0)
-    except ConfigError:
+    except ConfigError as error:
+        _log.warning("the data is not standardized automatically: %s", error)
         return None
 
 

@@ -7,6 +7,7 @@ limit bounds the cache too. A missing or corrupt entry only costs time, so nothi
 from __future__ import annotations
 
 import hashlib
+import logging
 import shutil
 import zlib
 from collections.abc import Callable, Iterable
@@ -16,6 +17,9 @@ from typing import Final
 
 from fleetfed.shared.data import store
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.system.logs import warn_once
+
+_log = logging.getLogger(__name__)
 
 RESERVE: Final = 256 << 20
 """Bytes of the disk that stay free for models and updates."""
@@ -52,11 +56,7 @@ class Cache:
             if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
                 return store.unpack(data[4:])
         arrays = decode()
-        with suppress(OSError):
-            self._root.mkdir(mode=0o700, exist_ok=True)
-            if shutil.disk_usage(self._root).free > RESERVE:
-                data = store.pack(arrays)
-                path.write_bytes(zlib.crc32(data).to_bytes(4) + data)
+        _store(path, arrays)
         return arrays
 
     def delete_unused(self) -> None:
@@ -77,11 +77,26 @@ def delete_orphans(root: Path, files: Iterable[object]) -> None:
     _delete(root, (name for name in names if _file_key(name) in gone))
 
 
+def _store(path: Path, arrays: dict[str, Array]) -> None:
+    problem = "the disk is almost full"
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        if shutil.disk_usage(path.parent).free > RESERVE:
+            data = store.pack(arrays)
+            path.write_bytes(zlib.crc32(data).to_bytes(4) + data)
+            return
+    except OSError as error:
+        problem = str(error.strerror)
+    warn_once(_log, f"cannot cache examples in {path.parent}: {problem}. Each reading decodes them again")
+
+
 def _file_key(entry_name: str) -> str:
     return entry_name.partition(".")[0]
 
 
 def _delete(root: Path, names: Iterable[str]) -> None:
     for name in names:
-        with suppress(OSError):
-            (root / name).unlink()
+        try:
+            (root / name).unlink(missing_ok=True)
+        except OSError as error:
+            warn_once(_log, f"cannot delete cached examples in {root}: {error.strerror}")

@@ -12,7 +12,6 @@ Example::
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -26,7 +25,7 @@ from fleetfed.shared.model.arrays import join, part_of
 from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
-from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
+from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.table import split_weights
 from fleetfed.shared.model.tensors import map_file
 
@@ -106,10 +105,9 @@ class Model:
         )
         self._interpreter: Any = None if card.signatures else _open_torch_graph(module, source, card)
         try:
-            with silent_stderr():
-                if card.signatures:
-                    self._interpreter = make_interpreter(num_threads=num_threads, delegate=delegate, **arguments)
-                self._signatures: dict[str, Any] = self._interpreter.get_signature_list()
+            if card.signatures:
+                self._interpreter = make_interpreter(num_threads=num_threads, delegate=delegate, **arguments)
+            self._signatures: dict[str, Any] = self._interpreter.get_signature_list()
         # Both runtimes raise bare ValueError or RuntimeError for a file that they cannot load.
         except (ValueError, RuntimeError) as error:
             raise ConfigError(f"model {card.name}: the TFLite runtime cannot load the file: {error}") from error
@@ -118,7 +116,6 @@ class Model:
             raise ConfigError(f"model {card.name}: the file is missing the signatures {sorted(missing)}")
         self.steps = 0
         self._runners: dict[str, Any] = {}
-        self._invoked: set[str] = set()
 
     def train_epoch(
         self, x: Array, y: Array, *, optimizer: Optimizer, order: NDArray[np.integer[Any]], w: Array | None = None
@@ -318,19 +315,11 @@ class Model:
             self._runners[signature] = self._interpreter.get_signature_runner(signature)
         return self._runners[signature]
 
-    @contextlib.contextmanager
-    def _quiet_at_first(self, signature: str) -> Iterator[None]:
-        # The first call allocates, and the delegate prints its startup message.
-        with contextlib.nullcontext() if signature in self._invoked else silent_stderr():
-            yield
-        self._invoked.add(signature)
-
     def _run(self, signature: str, **inputs: Array) -> dict[str, Any]:
         # LiteRT's aarch64 wheels (1.4 to 2.4) overwrite the heap when an input has no axis. Other wheels do not, so
         # without this line only a 64-bit ARM device would show the mistake.
         assert all(value.ndim for value in inputs.values()), f"{signature} was given a scalar"
-        with self._quiet_at_first(signature):
-            result: dict[str, Any] = self._runner(signature)(**inputs)
+        result: dict[str, Any] = self._runner(signature)(**inputs)
         return result
 
     def _names(self, signature: str) -> set[str]:

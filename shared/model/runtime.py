@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib
-import os
-import threading
-from collections.abc import Iterator
+import logging
 from typing import Any
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.xnnpack import Xnnpack, start_xnnpack
 from fleetfed.shared.system import extras
+from fleetfed.shared.system.logs import warn_once
+
+_log = logging.getLogger(__name__)
 
 
 def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: Any) -> Any:
@@ -26,6 +27,8 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
         ValueError, RuntimeError: the runtime rejects the file.
     """
     runtime = load_runtime()
+    if delegate:
+        start_xnnpack(runtime)
     resolvers = runtime.OpResolverType
     kind = resolvers.AUTO if delegate else resolvers.BUILTIN_WITHOUT_DEFAULT_DELEGATES
     return runtime.Interpreter(num_threads=num_threads, experimental_op_resolver_type=kind, **source)
@@ -37,52 +40,34 @@ def load_runtime() -> Any:
     Raises:
         ConfigError: neither loads.
     """
-    problem = "no TFLite runtime is installed"
+    problem = ""
     for package in ("ai_edge_litert", "tflite_runtime"):
         try:
-            return importlib.import_module(f"{package}.interpreter")
+            runtime = importlib.import_module(f"{package}.interpreter")
         # A wheel for another glibc or NumPy raises errors of many types.
         except Exception as error:  # noqa: BLE001
             is_absent = isinstance(error, ModuleNotFoundError) and (error.name or "").startswith(package)
             if not is_absent:
                 problem = f"the TFLite runtime {package} does not load ({type(error).__name__}: {error})"
+            continue
+        if problem:
+            warn_once(_log, f"{problem}. {package} is used instead")
+        return runtime
+    problem = problem or "no TFLite runtime is installed"
     raise ConfigError(f"{problem}: pip install ai-edge-litert (or tflite-runtime on 32-bit ARM)")
 
 
-_MOVING_STDERR = threading.RLock()
+def describe_runtime() -> str:
+    """Return the runtime's name and version, and whether it uses XNNPACK in this process.
 
-
-@contextlib.contextmanager
-def silent_stderr() -> Iterator[None]:
-    """Keep the runtime's start-up notes off stderr.
-
-    The runtimes write them from C++ to the file descriptor and offer no switch. Set FLEETFED_RUNTIME_LOG to see them.
+    Raises:
+        ConfigError: no runtime loads.
     """
-    if os.environ.get("FLEETFED_RUNTIME_LOG"):
-        yield
-        return
-    # Without the lock, a second thread would keep the first one's /dev/null and put that back last.
-    with _MOVING_STDERR, _stderr_to_null():
-        yield
-
-
-@contextlib.contextmanager
-def _stderr_to_null() -> Iterator[None]:
-    try:
-        kept = os.dup(2)
-    except OSError:  # a daemon may run without stderr
-        yield
-        return
-    try:
-        sink = os.open(os.devnull, os.O_WRONLY)
-        try:
-            os.dup2(sink, 2)
-        finally:
-            os.close(sink)
-        yield
-    finally:
-        os.dup2(kept, 2)
-        os.close(kept)
+    runtime = load_runtime()
+    package = importlib.import_module(runtime.__name__.partition(".")[0])
+    state = start_xnnpack(runtime)
+    warning = "warning: " if state is Xnnpack.UNUSABLE else ""
+    return f"{package.__name__} {package.__version__}; {warning}{state}"
 
 
 def load_torch_module(reference: str, *, threads: int = 1) -> Any:

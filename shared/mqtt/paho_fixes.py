@@ -1,4 +1,4 @@
-"""Work around four bugs in paho-mqtt 2.2 using only its public API. See `docs/adr/0014` for measurements.
+"""Work around four bugs in paho-mqtt 2.2 by patching its internals. See `docs/adr/0014` for measurements.
 
 - It treats a legal message property as malformed, and needs quadratic time for many properties.
 - It leaves the socket of a failed handshake to the garbage collector.
@@ -15,6 +15,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
+import paho.mqtt
 from paho.mqtt.client import Client
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties, VariableByteIntegers
@@ -22,6 +23,12 @@ from paho.mqtt.reasoncodes import ReasonCode
 
 from fleetfed.shared.mqtt.errors import QUOTA_CODES
 from fleetfed.shared.mqtt.properties import CORRELATION_DATA, RESPONSE_TOPIC, request_properties
+from fleetfed.shared.system import extras
+
+PAHO_VERSION: Final = "2.2"
+extras.require_version(
+    "paho-mqtt", paho.mqtt.__version__, [PAHO_VERSION], remedy=f"pip install 'paho-mqtt=={PAHO_VERSION}.*'"
+)
 
 _HANDSHAKE: Final = 3
 """The TLS handshake gets so many times the socket's timeout: it carries 5 kB in two round trips."""

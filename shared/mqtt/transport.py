@@ -18,6 +18,7 @@ from paho.mqtt.properties import Properties
 
 from fleetfed.shared.mqtt import network, paho_fixes
 from fleetfed.shared.mqtt.config import ConnectionConfig
+from fleetfed.shared.mqtt.library_log import LIBRARY_LOG
 from fleetfed.shared.mqtt.meter import ByteCount, ByteMeter, kernel_count
 
 
@@ -50,6 +51,7 @@ class Transport:
             reconnect_on_failure=False,
             manual_ack=True,
         )
+        self.client.enable_logger(LIBRARY_LOG)
         self.client.connect_timeout = config.connect_timeout
         # paho's window cannot follow the broker's Receive Maximum, so `BrokerConnection` keeps the window.
         self.client.max_inflight_messages = 0

@@ -17,6 +17,7 @@ from nacl.utils import randombytes_deterministic
 
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.system import extras
 
 _NONCE: Final = b"\0\0\0\0LibsodiumDRG"
 _MOST: Final = 1 << 38
@@ -88,6 +89,7 @@ def _library() -> Any:
     # Imported late, so that a process that never masks does not hold OpenSSL in memory.
     try:
         from cryptography.hazmat.primitives import ciphers
-    except ImportError:
+    except ImportError as error:
+        extras.warn_if_broken("cryptography", error, fallback="libsodium, which is slower")
         return None
     return ciphers

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import importlib.util
+import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import layout
+
+_log = logging.getLogger(__name__)
 
 _PACKAGED: Final = ("audio", "dask", "images", "mlflow", "parquet", "pkcs11", "postgres", "privacy", "s3")
 
@@ -39,6 +42,30 @@ def require(extra: str, *modules: str, purpose: str) -> None:
     missing = [name for name in modules if importlib.util.find_spec(name) is None]
     if missing:
         raise ConfigError(f"{purpose} needs {', '.join(missing)}: {how_to_install(extra)}")
+
+
+def require_version(library: str, found: str, tested: Sequence[str], *, remedy: str) -> None:
+    """Check the version of a library whose internals FleetFed uses.
+
+    Args:
+        library: its name, for the message.
+        found: the version that was imported, such as "3.16.1".
+        tested: the minor versions that work, such as "3.16".
+        remedy: how to install one of them.
+
+    Raises:
+        ConfigError: it is another version. The message names both.
+    """
+    minor = ".".join(found.split(".")[:2])
+    if minor not in tested:
+        raise ConfigError(f"FleetFed needs {library} {' or '.join(tested)}, but {found} is installed: {remedy}")
+
+
+def warn_if_broken(library: str, error: ImportError, *, fallback: str) -> None:
+    """Log why an optional library failed to import, unless it is simply not installed."""
+    is_absent = isinstance(error, ModuleNotFoundError) and error.name == library
+    if not is_absent:
+        _log.warning("%s is installed but does not load (%s). FleetFed uses %s", library, error, fallback)
 
 
 @contextmanager

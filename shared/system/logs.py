@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from fleetfed.shared.system.console import printable, printable_block, to_json
@@ -211,6 +211,12 @@ def _configure_like(formatter: logging.Formatter, level: int, member: tuple[str,
     _install(formatter, level)
     MEMBER.set(member)
     TASK.set(task)
+
+
+@lru_cache(maxsize=256)
+def warn_once(logger: logging.Logger, message: str) -> None:
+    """Log a warning, unless this process has logged it before. Use it for a fallback that is taken again and again."""
+    logger.warning("%s", message)
 
 
 def set_log_identity(id: str, site: str) -> None:

@@ -29,6 +29,7 @@ def test_check_without_a_model_reports_identity_data_and_release_state(
     assert "d-1 of site north, fleet demo" in said
     assert "36 training and 14 holdout examples of 8 x 8 x 1 values" in said
     assert "none yet" in said
+    assert "XNNPACK is in use" in said
     assert "release    no model yet for applications in" in said
     (directory / "device.toml").write_text((directory / "device.toml").read_text() + '\n[release]\ngroup = "visoin"\n')
     assert run("check", "--config", directory / "device.toml") == 2
@@ -41,6 +42,7 @@ def test_check_trains_one_step_and_reports_the_update_size(directory: Path, caps
     said = capsys.readouterr().out
     assert "digits version 3" in said
     assert "1 step on 16 examples" in said
+    assert "XNNPACK is in use" in said
     assert "at 4 bits (24360 as float32), weight 36" in said
     assert "privacy    no round with differential privacy yet" in said
     store = DeviceStore(directory / "state")

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from fleetfed.models.builder.environment import KERAS_VERSIONS, TENSORFLOW_VERSIONS
+from fleetfed.shared.mqtt.paho_fixes import PAHO_VERSION
+
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 NETWORK, DATA = ("proxy",), ("audio", "images", "parquet")
@@ -43,3 +46,13 @@ def test_armv7_install_script_covers_all_device_and_gateway_requirements() -> No
     script = (ROOT / "tests" / "arm" / "install.sh").read_text()
     names = {*re.findall(r"python3-(\w+)", script), *re.findall(r"'([\w-]+)>=", script)}
     assert {each.name.replace("pynacl", "nacl") for each in requirements("armv7l", "device", "gateway")} <= names
+
+
+@pytest.mark.parametrize(
+    ("name", "tested"), [("keras", KERAS_VERSIONS), ("tensorflow", TENSORFLOW_VERSIONS), ("paho-mqtt", (PAHO_VERSION,))]
+)
+def test_pip_allows_exactly_the_versions_that_the_code_accepts(name: str, tested: tuple[str, ...]) -> None:
+    lines = PROJECT["dependencies"] + PROJECT["optional-dependencies"]["model"]
+    (requirement,) = (each for each in map(Requirement, lines) if each.name == name)
+    versions = [f"{major}.{minor}" for major in range(9) for minor in range(99)]
+    assert tuple(requirement.specifier.filter(versions)) == tested

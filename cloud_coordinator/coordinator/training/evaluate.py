@@ -106,7 +106,8 @@ class Evaluator:
                 x, y = batches(model, data, np.arange(start, min(start + chunk, len(data))))
                 try:
                     total += count_predictions(query, card, model.infer(x), x, y)
-                except ValueError:
+                except ValueError as error:
+                    _log.warning("the validation reports no further metrics: %s", error)
                     return None
         return Counts(query, total)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import signal
 import subprocess
 import sys
@@ -12,6 +13,8 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+
+_log = logging.getLogger(__name__)
 
 SECONDS = 120.0
 """Time limit for two training steps and a few other calls."""
@@ -45,6 +48,9 @@ def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
             problem = f"model {card.name} did not finish a test run within {SECONDS:g} s"
         else:
             if not done.returncode:
+                if done.stderr:
+                    said = done.stderr.decode(errors="replace").strip()
+                    _log.warning("the test run of model %s printed %r", card.name, said[:500])
                 _passed.add(both)
                 return
             problem = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]

@@ -38,3 +38,15 @@ def test_require_raises_config_error_for_a_missing_library() -> None:
 def test_missing_fleetfed_module_is_not_reported_as_a_missing_extra() -> None:
     with pytest.raises(ModuleNotFoundError), extras.run_program("fleetfed", "coordinator"):
         raise ModuleNotFoundError(name="fleetfed.gone")
+
+
+def test_untested_paho_is_rejected_with_both_versions() -> None:
+    code = "import paho.mqtt; paho.mqtt.__version__ = '2.20.1'; import fleetfed.shared.mqtt.network"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert "FleetFed needs paho-mqtt 2.2, but 2.20.1 is installed" in done.stderr
+
+
+def test_optional_library_causes_a_warning_only_if_it_is_broken(caplog: pytest.LogCaptureFixture) -> None:
+    extras.warn_if_broken("fast", ModuleNotFoundError(name="fast"), fallback="slow")
+    extras.warn_if_broken("fast", ModuleNotFoundError("no cffi", name="cffi"), fallback="slow")
+    assert caplog.messages == ["fast is installed but does not load (no cffi). FleetFed uses slow"]
