@@ -21,6 +21,7 @@ def prepare_host(options: argparse.Namespace, installations: list[Installation],
         if not options.first_boot:
             systemd.require_persistent()
     systemd.prepare([each.service for each in installations])
+    systemd.warn_unless_memory_is_limited()
     # During an upgrade, a boot must still start the old release.
     systemd.enable_boot(replace=not options.upgrade_from)
 

@@ -114,6 +114,22 @@ def require_persistent() -> None:
         console.print_lines(f"warning: {layout.STATE} is on an overlay. It must survive a reboot.", file=sys.stderr)
 
 
+def warn_unless_memory_is_limited(cgroups: Path = Path("/sys/fs/cgroup")) -> None:
+    """Warn if the kernel has no memory cgroup, in either version. systemd then ignores ``MemoryMax`` silently."""
+    controllers = cgroups / "cgroup.controllers"
+    if controllers.exists():
+        is_limited = "memory" in controllers.read_text().split()
+    else:
+        is_limited = (cgroups / "memory/memory.limit_in_bytes").exists()
+    if not is_limited:
+        console.print_lines(
+            "warning: this system does not enforce the services' memory limits, because the memory cgroup is off. "
+            "Add cgroup_enable=memory to the kernel's command line, and reboot. On Raspberry Pi OS, that line is in "
+            "/boot/firmware/cmdline.txt.",
+            file=sys.stderr,
+        )
+
+
 def enable_boot(*, replace: bool) -> None:
     """Make a release from pip start the services at boot, unless another does and ``replace`` is false."""
     path = _PERMANENT_UNITS / "fleetfed.service"

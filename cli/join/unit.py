@@ -52,7 +52,6 @@ ProtectKernelModules=yes
 ProtectKernelTunables=yes
 ProtectControlGroups=yes
 ProtectProc=invisible
-ProcSubset=pid
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
 RestrictNamespaces=yes
 RestrictRealtime=yes
@@ -66,10 +65,12 @@ SystemCallFilter=~@privileged @resources
 SystemCallErrorNumber=EPERM
 {own}
 """
+"""It must not have ``ProcSubset=pid``: XNNPACK needs /proc/cpuinfo, and the process metrics need /proc/stat."""
 _OWN: Final = {
     "enroller": ("MemoryMax=512M",),
     "broker": ("MemoryMax=1G", "LimitNOFILE=65536"),
-    "coordinator": ("MemoryMax=2G",),
+    # Its workers lower their own priority.
+    "coordinator": ("MemoryMax=2G", "SystemCallFilter=setpriority"),
     "gateway": ("MemoryMax=1G",),
     # The device's other processes take priority. If the OOM killer ends training, that costs only one round.
     "device": ("MemoryMax=768M", "CPUWeight=50", "OOMScoreAdjust=500", "OOMPolicy=continue"),

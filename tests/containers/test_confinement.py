@@ -8,6 +8,7 @@ import json
 import pytest
 from fleetfed_testing.compose_fleet import MAIN, PORTS, SERVICES, ComposeFleet
 from fleetfed_testing.containers import HOME
+from fleetfed_testing.runtime_report import DESCRIBE_RUNTIME
 
 from fleetfed.shared.trust.invitation import parse_invitation
 
@@ -35,6 +36,11 @@ def test_containers_run_read_only_as_non_root_without_capabilities(fleet: Compos
     assert int(permissions["CapEff"], 16) == 0
     assert int(permissions["CapBnd"], 16) == 0
     assert permissions["NoNewPrivs"].strip() == "1"
+
+
+@pytest.mark.parametrize("service", ["coordinator", MAIN[0]])
+def test_confined_containers_use_xnnpack(fleet: ComposeFleet, service: str) -> None:
+    assert "XNNPACK is in use" in fleet.inside(service, "python3", "-c", DESCRIBE_RUNTIME)
 
 
 def test_no_key_or_invitation_is_in_an_environment_a_command_or_a_log(fleet: ComposeFleet) -> None:

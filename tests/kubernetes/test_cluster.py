@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from fleetfed_testing.containers import DIGITS, HOME, build, build_standin, run, start_device
+from fleetfed_testing.runtime_report import DESCRIBE_RUNTIME
 
 from tests.kubernetes.cluster import DEVICES, NODE, PROGRAMS, Cluster
 
@@ -79,6 +80,12 @@ def test_an_operator_outside_the_cluster_trains_a_model_in_secure_rounds(cluster
     assert status["gateways_ready"] == 2
     assert [row["contributors"] for row in status["history"]] == [3, 3, 3]
     assert restarts(cluster) == {"hub-0": 0, "gateway-0": 0, "coordinator-0": 0}
+
+
+def test_the_coordinators_pod_uses_xnnpack(cluster: Cluster) -> None:
+    assert "XNNPACK is in use" in cluster.kubectl(
+        CLOUD, "exec", "coordinator-0", "--", "python3", "-c", DESCRIBE_RUNTIME
+    )
 
 
 def test_deleted_pods_keep_their_members_and_train_again(cluster: Cluster) -> None:

@@ -17,12 +17,14 @@ from typing import Any
 import pytest
 from fleetfed_testing.containers import require_engine
 from fleetfed_testing.programs import require
+from fleetfed_testing.runtime_report import DESCRIBE_RUNTIME
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from deploy.packages import build, catalog
 from tests.ansible.bed import ROOT, VOLUMES, run
 from tests.packages.builds import ARCHITECTURE, code_package, library_package
 from tests.packages.hosts import NETWORK, Host, image
+from tests.packages.sandbox import run_in_unit
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("packages")]
 
@@ -119,6 +121,12 @@ def test_device_shows_its_version_and_help_without_the_operators_libraries() -> 
     assert BOARD.shell("fleetfed --version") == "fleetfed, version 1.0"
     assert "fleetfed join" in BOARD.shell("fleetfed --help")
     assert "Use sudo" in BOARD.shell("! runuser -u nobody -- fleetfed join --check 2>&1")
+
+
+def test_device_and_coordinator_use_xnnpack_in_their_units() -> None:
+    for host, service in ((BOARD, "device"), (HUB, "coordinator")):
+        unit = host.shell(f"systemctl cat fleetfed-{service}")
+        assert "XNNPACK is in use" in run_in_unit(host, unit, DESCRIBE_RUNTIME)
 
 
 def test_runtime_lists_what_it_bundles_with_versions_and_licenses() -> None:

@@ -33,3 +33,10 @@ def test_ordinary_paths_are_let_through() -> None:
 def test_a_symlink_in_the_services_directory_mounts_nothing(tmp_path: Path) -> None:
     (tmp_path / "data").symlink_to("/home/alice")
     assert "alice" not in render_unit(LocalService("device", tmp_path), {"data": {"path": "data/x.npz"}})
+
+
+@pytest.mark.parametrize("name", ["device", "coordinator"])
+def test_unit_hides_other_processes_but_not_the_processor(name: str) -> None:
+    unit = render_unit(LocalService(name, ABSENT), {})
+    assert "ProtectProc=invisible" in unit
+    assert "ProcSubset" not in unit

@@ -84,11 +84,13 @@
     quiet: true
   when: not ansible_check_mode
 
-- name: Report problems with a device's data
+- name: Report warnings, such as problems with a device's data
   ansible.builtin.debug:
     msg: "{{ common_warnings }}"
   vars:
-    common_warnings: "{{ (common_joined.stdout | from_json).services | map(attribute='warning') | select | list }}"
+    common_warnings: >-
+      {{ (common_joined.stdout | from_json).services | map(attribute='warning') | select | list
+         + common_joined.stderr_lines | select('match', 'warning: ') | list }}
   when: not ansible_check_mode and common_warnings | length > 0
 
 - name: Remove passwords that are no longer used
