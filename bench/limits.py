@@ -1,7 +1,7 @@
 """Run every benchmark that has a limit at a small size, for `make bench`. Exit with 1 if one fails.
 
 They run one after another, because they would disturb each other's measurements. A benchmark is skipped if the
-machine lacks its datasets or a user's systemd. The table at the end says so.
+machine lacks its datasets, a user's systemd or containers. The table at the end says so.
 
     python -m bench.limits
     python -m bench.limits scale reliability    # by name or by directory
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -33,6 +34,7 @@ class Benchmark:
         environment: The Makefile's environment that runs it; empty for the current one.
         datasets: The files that it needs in that directory.
         needs_systemd: Whether it calls ``systemctl --user``.
+        needs_containers: Whether it builds and boots the hosts of the package tests.
     """
 
     module: str
@@ -40,6 +42,7 @@ class Benchmark:
     environment: str = ""
     datasets: tuple[str, ...] = ()
     needs_systemd: bool = False
+    needs_containers: bool = False
 
 
 BENCHMARKS: Final = (
@@ -71,6 +74,7 @@ BENCHMARKS: Final = (
     Benchmark("training.device_memory", "--rounds 2 --formats npz"),
     Benchmark("training.frozen_base", environment=".venv-tf"),
     Benchmark("training.models", "lenet5 --again", ".venv-tf"),
+    Benchmark("training.sandbox", needs_containers=True),
     Benchmark("training.sensor_cost"),
     Benchmark("training.task_memory"),
 )
@@ -81,6 +85,10 @@ def has_user_systemd() -> bool:
     return runtime is not None and Path(runtime, "systemd").is_dir()
 
 
+def can_boot_containers() -> bool:
+    return os.geteuid() == 0 and all(map(shutil.which, ("docker", "mmdebstrap")))
+
+
 def run(benchmark: Benchmark) -> str:
     """Run a benchmark, and return its outcome for the table."""
     data = Path(os.environ.get("FLEETFED_DATASETS", "")).absolute()
@@ -89,6 +97,8 @@ def run(benchmark: Benchmark) -> str:
             return f"skipped: set FLEETFED_DATASETS to a directory that contains {name}"
     if benchmark.needs_systemd and not has_user_systemd():
         return "skipped: this user has no systemd"
+    if benchmark.needs_containers and not can_boot_containers():
+        return "skipped: it needs root, Docker and mmdebstrap"
 
     python = sys.executable
     if benchmark.environment:
