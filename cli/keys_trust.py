@@ -240,6 +240,7 @@ def rotate(
     code = finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
     if not as_json and role not in OFFLINE:
         print("Before you publish, copy the new key to trust/ in the coordinator's identity directory.")
+        print("If you replace the coordinator, its invitation contains the key instead.")
     return code
 
 
