@@ -147,7 +147,7 @@ def _parser() -> argparse.ArgumentParser:
     only.add_argument(
         "--json",
         action="store_true",
-        help="only try the runtime, the data and one step, and print their problems as JSON (exit code 0)",
+        help="run an upgrade's trial of each job instead, and print the problems as JSON (exit code 0)",
     )
     only.add_argument(
         "--model",
@@ -165,7 +165,7 @@ def _parser() -> argparse.ArgumentParser:
     status.add_argument(
         "--healthy",
         action="store_true",
-        help="exit with 0 if the device is running, connected and able to train; otherwise with 1",
+        help="exit with 0 if the device is running, connected and able to do its jobs; otherwise with 1",
     )
     run.add_argument(
         "--config",
@@ -308,11 +308,13 @@ def _check(options: argparse.Namespace) -> int:
 def _print_trial(config: DeviceConfig, only: str | None) -> int:
     from fleetfed.device.trial import run_trial
 
+    # The rehearsed device must not speak for the unit that runs this command.
+    os.environ.pop("NOTIFY_SOCKET", None)
     # What the user's code and the runtimes print must not mix with the JSON.
     with open(os.dup(1), "w") as output:
         os.dup2(2, 1)
         try:
-            found = {shown: run_trial(task) for shown, (_, task) in _select_tasks(config, only).items()}
+            found = {shown: run_trial(task, name) for shown, (name, task) in _select_tasks(config, only).items()}
         finally:
             sys.stdout.flush()
             os.dup2(output.fileno(), 1)
@@ -450,6 +452,7 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         f"trust      {_trust(status.get('trust', {}), status.get('updated', 0))}",
         f"rejected   {', '.join(f'{k} {v}' for k, v in status['rejected'].items()) or 'nothing'}",
     ]
+    lines += [f"sensors    {status[key]}" for key in ("sensor_broker", "sensor_input") if status.get(key)]
     if status.get("clock"):
         lines.append(f"clock      {status['clock']}")
     lines += [f"quota      {status['quota']}"] if status.get("quota") else []

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fleetfed.device.agent.crash_record import CrashRecord
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.agent.tasks import SharedByTasks
 from fleetfed.device.config import DeviceConfig, load
@@ -124,7 +125,9 @@ class DeviceProcess:
     def _open_and_run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
         tasks = config.joined()
         with ExitStack() as stack:
-            ledger, shared = Ledger(config.state / "ledger", disk=DISK), SharedByTasks(config, identity.certificate.id)
+            crashes = stack.enter_context(CrashRecord(config.state, tasks))
+            ledger = Ledger(config.state / "ledger", disk=DISK)
+            shared = SharedByTasks(config, identity.certificate.id, crashes)
             stores: dict[str, DeviceStore] = {}
             for name, task in tasks.items():
                 stores[name] = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))

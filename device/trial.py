@@ -1,14 +1,16 @@
-"""Train one step, to learn whether this software can train on this device. Nothing is sent or stored.
+"""Learn whether this software can do each `Job` of this device. Nothing is sent, and no privacy budget is spent.
 
 A trial neither locks nor changes the state directory. So it can run next to the device, and with another release.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -18,52 +20,128 @@ import numpy as np
 from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.purposes.jobs import EvaluationJob
+from fleetfed.device.rehearsal.fleet import Subject
+from fleetfed.device.rehearsal.models import try_patching, try_serving
+from fleetfed.device.rehearsal.rounds import MadeUpTrainer, plain_plan, try_masking
+from fleetfed.device.rehearsal.sensors import SensorRehearsal
+from fleetfed.device.rehearsal.watch import describe_error
 from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.storage.store import peek_latest_model
 from fleetfed.device.training.factory import make_trainer
-from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, TrainerProcess, run_on
 from fleetfed.device.training.trainer import Signals, Trained, Trainer, TrainingDeclinedError, TrainingTask
-from fleetfed.device.training.work import CheckData
+from fleetfed.device.training.work import CheckData, CheckRuntime
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.errors import DataError, FleetFedError
+from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
+from fleetfed.shared.data.retention import EARLIEST
+from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.system.jobs import Job
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Plan, Quantization, Training, TrainPurpose
+from fleetfed.shared.wire.messages import (
+    DeclineReason,
+    Eligibility,
+    EvaluatePurpose,
+    Quantization,
+    Training,
+)
 
 BITS: Final = 4
 """Bits per value of a trial's update."""
 _MOST_EXAMPLES: Final = 1000
 _LONGEST_PROBLEM: Final = 1000
+_MOST_COPIED: Final = 64 << 20
+"""Bytes of a custom trainer's files that a trial copies. The temporary directory may be in memory."""
+_DEVICES_OWN: Final = frozenset({"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"})
+"""The large and the secret entries of a state directory, which no trainer needs."""
 
 
-def run_trial(config: DeviceConfig) -> dict[str, str]:
-    """Return the problem of each check that could run for one task, or an empty string if it passed.
+class _Findings(dict[str, str]):
+    """The problem of each check that has run; empty if it passed."""
 
-    The checks are ``runtime``, ``data`` and ``training``, and each needs those before it. The last also needs a model.
-    """
-    found = {}
-    # The trial has no cache, and runs next to the device. One step needs few examples.
-    config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MOST_EXAMPLES)))
-    with scratch_settings(config) as own, latest_model(config) as latest:
-        card, file = latest[1:] if latest else (None, None)
-        check = "runtime"
+    def check(self, name: str, function: Callable[..., object], *arguments: object) -> bool:
+        """Run a check, and return whether it passed."""
         try:
-            trainer = make_trainer(own)
-            if isinstance(trainer, TfliteTrainer):
-                trainer.check_runtime(card)
-            found[check], check = "", "data"
-            CheckData(card)(trainer, Signals())
-            found[check], check = "", "training"
-            if card and file:
-                make_update(train_one_step(trainer, card, file), card)
-                found[check] = ""
+            function(*arguments)
         # The user's code, and a broken release, may raise anything.
         except (Exception, SystemExit) as error:  # noqa: BLE001
-            if check == "training" and _is_caused_by_data(error):
-                check = "data"
-            kind = "" if isinstance(error, FleetFedError) and str(error) else f"{type(error).__name__}: "
-            found[check] = f"{kind}{error}"[:_LONGEST_PROBLEM]
+            if name == Job.TRAINING and _is_caused_by_data(error):
+                name = "data"
+            elif name == "data" and isinstance(error, ProcessFailedError):
+                # Unlike missing data, a crash makes the running device unhealthy.
+                name = Job.TRAINING
+            self[str(name)] = describe_error(error)[:_LONGEST_PROBLEM]
+            return False
+        self[str(name)] = ""
+        return True
+
+
+def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
+    """Return the problem of each check that could run for one task, or an empty string if it passed.
+
+    The checks are ``runtime``, ``data``, and each `Job` but booting and connecting. All need the runtime. Only training
+    needs data, and only the sensors' jobs work without a model.
+    """
+    found = _Findings()
+    # The trial runs next to the device, without its caches. One step needs few examples.
+    config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MOST_EXAMPLES)))
+    with scratch_settings(config) as own, latest_model(config) as latest:
+        subject = None
+        if latest is not None:
+            _, card, file = latest
+            subject = Subject(task=task, config=own, card=card, file=file)
+        _try_trainer(found, own, subject)
+        if found["runtime"]:
+            return found
+        if subject is not None:
+            found.check(Job.MASKING, try_masking, subject)
+            found.check(Job.PATCHING, try_patching, subject)
+        # With a clock that was never set, the device rightly skips every reading.
+        if config.data.listens and time.time() > EARLIEST:
+            _try_sensors(found, own, subject)
     return found
+
+
+def _try_trainer(found: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
+    """Run the checks that need the real trainer."""
+    card = subject.card if subject else None
+    # A frozen base trains through the cache of features, which is small.
+    config = replace(config, data=replace(config.data, features=config.state / "features.db"))
+    with closing(TrainerProcess(config, config.state, cached=False)) as process:
+        if not found.check("runtime", process.run, CheckRuntime(card), Signals()):
+            return
+        # As in the device itself, the wait for a remote function must not count as a hang.
+        trainer = process if config.faas is None else make_trainer(config)
+        has_data = found.check("data", run_on, trainer, CheckData(card), Signals())
+        if subject is None:
+            return
+        has_trained = has_data and found.check(Job.TRAINING, _try_training, trainer, subject)
+        found.check(Job.SERVING, try_serving, subject, trainer if has_trained else MadeUpTrainer())
+
+
+def _try_training(trainer: AnyTrainer, subject: Subject) -> None:
+    card = subject.card
+    plan = plain_plan(card).with_train(training=Training(max_steps=1))
+    # With a fixed seed, two releases are compared on the same batch.
+    job = update.TrainingJob(plan=SignedPlan(plan, Digest(bytes(32))), card=card, model=subject.file, seed=[0])
+    # A custom trainer may ignore max_steps.
+    job.finish.set()
+    try:
+        job.make_update(trainer, lambda: False)
+    except NonFiniteDeltaError as error:
+        raise TrainingDeclinedError(DeclineReason.DIVERGED, "the weights are not finite") from error
+    if subject.config.reads_data:
+        purpose = EvaluatePurpose(model_version=1, model_sha256=bytes(32), metric=card.metric)
+        evaluation = SignedPlan(replace(plan, purpose=purpose), job.plan.hash)
+        EvaluationJob(plan=evaluation, card=card, model=subject.file, seed=[0]).make_update(trainer, lambda: False)
+
+
+def _try_sensors(found: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
+    assert config.data.sensors is not None
+    rehearsal = SensorRehearsal(config.data.sensors, subject.card if subject else None, config.state)
+    if found.check(Job.SENSORS, rehearsal.try_reading):
+        found.check(Job.RESULTS, rehearsal.try_results, subject.file if subject else None)
 
 
 def _is_caused_by_data(error: BaseException) -> bool:
@@ -74,10 +152,31 @@ def _is_caused_by_data(error: BaseException) -> bool:
 
 @contextmanager
 def scratch_settings(config: DeviceConfig) -> Iterator[DeviceConfig]:
-    """Provide settings with which the built-in trainer leaves the device's optimizer state alone."""
+    """Provide settings with a temporary state directory. A custom trainer finds its own files there."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-") as directory:
-        # A custom trainer may need the files that it keeps in the state directory.
-        yield replace(config, state=Path(directory)) if config.reads_data else config
+        if config.trainer:
+            _copy_trainer_files(config.state, Path(directory))
+        yield replace(config, state=Path(directory))
+
+
+def _copy_trainer_files(state: Path, scratch: Path) -> None:
+    """Copy the smallest entries, up to `_MOST_COPIED` bytes. Link the others, which are likely to be data."""
+    sizes = {}
+    for path in state.glob("*"):
+        # The running device may delete a file at any time.
+        with suppress(FileNotFoundError):
+            if path.name not in _DEVICES_OWN and os.access(path, os.R_OK):
+                sizes[path] = sum(each.lstat().st_size for each in (path, *path.rglob("*")))
+    room = _MOST_COPIED
+    for path in sorted(sizes, key=sizes.__getitem__):
+        room -= sizes[path]
+        with suppress(FileNotFoundError):
+            if room < 0 or path.is_symlink():
+                (scratch / path.name).symlink_to(path.absolute())
+            elif path.is_dir():
+                shutil.copytree(path, scratch / path.name, symlinks=True)
+            elif path.is_file():
+                shutil.copy(path, scratch)
 
 
 @contextmanager
@@ -99,7 +198,6 @@ def train_one_step(trainer: Trainer, card: ModelCard, file: Path) -> Trained:
         eligibility=Eligibility(),
         card=card,
         model=file,
-        # Two releases are compared on the same batch.
         rng=np.random.default_rng(0),
         cancelled=lambda: False,
         # One step is done in any case.
@@ -117,23 +215,8 @@ def make_update(trained: Trained, card: ModelCard) -> PreparedUpdate:
         part = trained.delta[at : at + slot.size]
         clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))
         at += slot.size
-    plan = Plan(
-        purpose=TrainPurpose(
-            model_version=1,
-            model_sha256=bytes(32),
-            dimension=card.parameters,
-            metric=card.metric,
-            quantization=Quantization(
-                bits=BITS,
-                lane_bits=choose_lane_bits(BITS, 1000),
-                clips=tuple(clips),
-                weight_cap=max(trained.examples, 1),
-            ),
-        ),
-        round=1,
-        opened=0,
-        deadline=0,
-        expires=0,
-        nonce=bytes(16),
+    quantization = Quantization(
+        bits=BITS, lane_bits=choose_lane_bits(BITS, 1000), clips=tuple(clips), weight_cap=max(trained.examples, 1)
     )
+    plan = plain_plan(card).with_train(quantization=quantization)
     return update.prepare(trained, SignedPlan(plan, Digest(bytes(32))), card, rng=np.random.default_rng(0))

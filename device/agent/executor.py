@@ -51,6 +51,7 @@ class InstructionExecutor:
 
     Attributes:
         machine: The state machine; `restart` replaces it.
+        has_contributed: Whether the gateway has accepted an update since this process started.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class InstructionExecutor:
         self._released = released
         self._on_declined = on_declined
         self.machine = self._make_machine()
+        self.has_contributed = False
 
     @property
     def total_spending(self) -> PrivacySpending:
@@ -240,3 +242,4 @@ class InstructionExecutor:
         accepted = answer.kind is AnswerKind.UPDATE and answer.outcome is AnswerOutcome.ACCEPTED
         if accepted and answer is self.machine.answer:
             self._recorder.on_update_accepted(answer)
+            self.has_contributed = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fleetfed.device.agent.crash_record import CrashRecord
 from fleetfed.device.agent.disclosure_limit import DisclosureLimit
 from fleetfed.device.agent.executor import InstructionExecutor
 from fleetfed.device.incoming.trust import DeviceTrust
@@ -11,6 +12,8 @@ from fleetfed.device.modes.disclosure import redact
 from fleetfed.device.participation.readiness import ReadinessTracker
 from fleetfed.device.reporting.status import StatusFile, privacy
 from fleetfed.device.reporting.telemetry import TelemetryReporter
+from fleetfed.device.round.state_machine import DeviceState
+from fleetfed.device.sensors.supervisor import SensorProcess
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.worker import TrainingWorker
@@ -35,6 +38,8 @@ class Reporter:
         store, session, trust, executor, worker, readiness: The parts to report on.
         disclosure: Limits what telemetry reveals.
         process: The training process; None if the trainer has none.
+        sensors: The sensor process; None if the task has none.
+        crashes: The record of the device's own crashes, which this class keeps current; None for none.
 
     Attributes:
         stopped: Whether the device has shut down.
@@ -55,6 +60,8 @@ class Reporter:
         worker: TrainingWorker,
         readiness: ReadinessTracker,
         process: TrainerProcess | None,
+        sensors: SensorProcess | None,
+        crashes: CrashRecord | None,
     ) -> None:
         self._status = status
         self._telemetry = telemetry
@@ -67,6 +74,9 @@ class Reporter:
         self._worker = worker
         self._readiness = readiness
         self._process = process
+        self._sensors = sensors
+        self._crashes = crashes
+        self._crash_loop = crashes.problem if crashes else ""
         self._next_write = 0
         self.stopped = False
         self.failure = ""
@@ -84,10 +94,26 @@ class Reporter:
         status_at = now + pause if self._status.dirty else self._status.touch_if_due(now)
         return status_at if report_at is None else min(report_at, status_at)
 
+    def check_crash_loops(self) -> str:
+        """Return the presence's label for a process that keeps crashing; empty if none does."""
+        if self._crashes is not None:
+            if self._executor.machine.state is not DeviceState.TRAINING:
+                self._crashes.on_idle(self._store.task, has_contributed=self._executor.has_contributed)
+            if self._crash_loop != self._crashes.problem:
+                self._crash_loop = self._crashes.problem
+                self._status.mark_changed()
+        if self._crash_loop:
+            return "crash_loop"
+        if self._sensors is not None and self._sensors.keeps_crashing:
+            return "sensor_crash_loop"
+        return ""
+
     def not_ready_reason(self) -> str:
-        """Return why the device cannot take part in rounds now; empty if it can."""
+        """Return why the device cannot do one of its jobs now; empty if it can do all."""
         if self.failure:
             return f"stopped by an error: {self.failure}"
+        if self._crash_loop:
+            return self._crash_loop
         if self._trust.receiver.is_revoked:
             return "this device's own certificate was revoked. Run `fleetfed join --replace` with a new invitation"
         if problem := self._trust.verifier.list_problem:
@@ -103,6 +129,8 @@ class Reporter:
             return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
         if self._trust.status()["stale"]:
             return "the trust metadata has expired or has not arrived, so the device sends no updates"
+        if self._sensors is not None and self._sensors.fault:
+            return self._sensors.fault
         return self._worker.fault
 
     def write_status(self) -> None:
@@ -124,6 +152,9 @@ class Reporter:
             "quota": self._session.quota.status(),
             "certificates": self._session.certificates.check(trust.receiver.certificate),
         }
+        if self._sensors is not None:
+            facts["sensor_broker"] = self._sensors.health.broker
+            facts["sensor_input"] = self._sensors.health.input
         self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
         self._next_write = steady_ms() + round(1000 * health.PAUSE)
 

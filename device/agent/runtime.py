@@ -46,7 +46,7 @@ from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceState
-from fleetfed.device.sensors.supervisor import CalibrationDue, SensorProcess, Setup
+from fleetfed.device.sensors.supervisor import CalibrationDue, SensorHealth, SensorProcess, Setup
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
@@ -88,6 +88,7 @@ _Item = (
     | Readiness
     | CertificateRenewed
     | CalibrationDue
+    | SensorHealth
     | None
 )
 """An item of the queue. None wakes the loop, so that it sees what is due or that it shall stop."""
@@ -105,6 +106,7 @@ class DeviceRuntime:
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
         shared: What this task shares with the device's other tasks; None if it is the only one.
+        open_session: Creates the session. A trial passes one without a network.
 
     Raises:
         ConfigError: the TLS files do not work.
@@ -121,6 +123,7 @@ class DeviceRuntime:
         clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
         shared: SharedByTasks | None = None,
+        open_session: Callable[..., DeviceSession] = DeviceSession,
     ) -> None:
         certificate = identity.certificate
         self._config = config
@@ -143,7 +146,7 @@ class DeviceRuntime:
             redact=lambda each: redact(each, self._disclosure.allowed),
             unknown=self._receiver.unknown,
         )
-        self._session = self._make_session()
+        self._session = self._make_session(open_session)
         self._bulletin = BulletinReader(self._session, self._topics, store.messages())
         self._sender = Sender(self._session, self._topics, self._id)
         self._announcer = Announcer(self._presence, self._sender)
@@ -205,6 +208,10 @@ class DeviceRuntime:
             site=certificate.site,
             labels=config.labels,
         )
+        self._sensors: SensorProcess | None = None
+        if config.data.listens:
+            setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
+            self._sensors = SensorProcess(setup, self._queue.put)
         self._reporter = Reporter(
             self._status,
             self._telemetry,
@@ -217,11 +224,9 @@ class DeviceRuntime:
             worker=self._worker,
             readiness=self._readiness,
             process=process,
+            sensors=self._sensors,
+            crashes=self._shared.crashes,
         )
-        self._sensors: SensorProcess | None = None
-        if config.data.listens:
-            setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
-            self._sensors = SensorProcess(setup, self._queue.put)
         self._systemd = Notifier()
         self._link_watch = LinkWatch(traffic, steady)
         self._stopping = False
@@ -229,10 +234,10 @@ class DeviceRuntime:
         self._ended = threading.Event()
         self._idle_watch: IdleWatch | None = None
 
-    def _make_session(self) -> DeviceSession:
+    def _make_session(self, open_session: Callable[..., DeviceSession]) -> DeviceSession:
         config, topics = self._config, self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
-        return DeviceSession(
+        return open_session(
             # A kept session would queue the bulletin and patch of every round that the device misses.
             config.broker.connection(client_id=self._id, identity=config.identity, session_expiry=0),
             events=self._queue,
@@ -303,7 +308,7 @@ class DeviceRuntime:
         self._executor.settle_examples()
         if (readiness := self._readiness.start()) is not None:
             self._executor.on_readiness(readiness)
-        self._announce_rest()
+        self._announce_readiness()
         make_thread(partial(caches.sweep, self._config, self._ended), name="sweep").start()
         if self._sensors is not None:
             self._sensors.start()
@@ -357,6 +362,8 @@ class DeviceRuntime:
                 self._executor.on_readiness(item)
             case CertificateRenewed(identity):
                 self._on_renewed(identity)
+            case SensorHealth():
+                self._status.mark_changed()
             case CalibrationDue():
                 self._applications.retry_soon(self._clock())
             case _:
@@ -366,7 +373,7 @@ class DeviceRuntime:
         self._fire_timers()
         self._report_reading()
         self._report_unknown_release()
-        self._announce_rest()
+        self._announce_readiness()
         self._announcer.announce_changes()
         # An update that cannot be sent, since there is no connection, holds up nothing else.
         if not self._sender.online or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
@@ -587,8 +594,9 @@ class DeviceRuntime:
             is_late = is_late and self._disclosure.allowed >= Disclosure.AMOUNT
             self._announcer.report_reading(unusable, is_full=is_full, is_late=is_late)
 
-    def _announce_rest(self) -> None:
-        """Announce that the device rests, or is ready again. A busy device sends its update before it rests."""
+    def _announce_readiness(self) -> None:
+        """Announce a crash loop, a rest, or their end. A busy device sends its update before it rests."""
+        self._announcer.report_crash_loop(self._reporter.check_crash_loops())
         condition = str(self._readiness.current.missing or "")
         self._worker.rest(bool(condition))
         if not condition or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):

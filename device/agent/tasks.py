@@ -1,10 +1,11 @@
-"""What the tasks of one device share: the MQTT connection, and the renewal of the certificate."""
+"""What the tasks of one device share: the MQTT connection, the renewal of the certificate, and the crash record."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 
+from fleetfed.device.agent.crash_record import CrashRecord
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.device.link.session import SessionThread
@@ -16,13 +17,16 @@ class SharedByTasks:
     Args:
         config: The device's configuration.
         device: The device's id.
+        crashes: The record of this run; None to keep none.
 
     Attributes:
         session_thread: Keeps the connection.
         renewal: Renews the certificate.
+        crashes: As given.
     """
 
-    def __init__(self, config: DeviceConfig, device: str) -> None:
+    def __init__(self, config: DeviceConfig, device: str, crashes: CrashRecord | None = None) -> None:
+        self.crashes = crashes
         self.session_thread = SessionThread(f"mqtt-{device}")
         self._clocks: list[Callable[[], int]] = []
         self._listeners: list[Callable[[CertificateRenewed], None]] = []

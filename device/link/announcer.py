@@ -36,7 +36,9 @@ class Announcer:
         self._sender = sender
         self._announced: Presence | None = None
         self._updates_since_failure = 0
-        self._problem, self._paused = "", False
+        self._problem = ""
+        self._paused = False
+        self._crash_loop = ""
 
     def announce(self) -> None:
         """Publish the presence, if the device is connected."""
@@ -53,15 +55,24 @@ class Announcer:
         """Announce why the device cannot train on its data; empty if it can."""
         self._problem = problem
         if not self._paused:
-            self._presence.problem = problem
+            self._update_problem()
             self.announce()
 
     def report_rest(self, condition: str, *, paused: bool = False) -> None:
         """Announce why the device rests; empty if it does not. A paused device hides problems with its data."""
         if condition != self._presence.resting:
             self._paused = paused
-            self._presence.resting, self._presence.problem = condition, "" if paused else self._problem
+            self._presence.resting = condition
+            self._update_problem()
             self.announce()
+
+    def report_crash_loop(self, label: str) -> None:
+        """Record for `announce_changes` which process keeps crashing; empty if none does."""
+        self._crash_loop = label
+        self._update_problem()
+
+    def _update_problem(self) -> None:
+        self._presence.problem = "" if self._paused else self._crash_loop or self._problem
 
     def report_failure(self, reason: str, round_: int) -> None:
         """Announce that the training process failed in a round."""
@@ -104,6 +115,7 @@ class Announcer:
 
     def goodbye(self, stop_as: StopAs) -> bytes:
         """Return the last presence of a device that shuts down cleanly."""
+        self.report_crash_loop("")
         # A device that could not take part keeps reporting that. Rounds would wait for it if it were sleeping.
         if self._presence.content().problem:
             return self._presence.ready()

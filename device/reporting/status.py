@@ -193,8 +193,9 @@ class StatusFile:
             now: unix milliseconds.
             wire: bytes on the connections of this run.
             facts: the state of the process. ``not_ready_reason`` is a problem with the connection, with trust, or with
-                a training process that keeps failing: the device counts as unhealthy. A problem with the data is in
-                ``not_ready`` only: such a device counts as healthy, so that it does not stop an upgrade.
+                any process that keeps failing: the device counts as unhealthy. A problem with the data is in
+                ``not_ready`` only: such a device counts as healthy, so that it does not stop an upgrade. The
+                same holds for ``sensor_broker`` and ``sensor_input``.
         """
         total = self.total_traffic(wire)
         status = {

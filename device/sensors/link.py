@@ -40,7 +40,7 @@ class SensorLink:
         will: the message that the broker publishes when the connection ends, for whatever reason.
 
     Attributes:
-        problem: why there is no connection; empty while there is one.
+        problem: why there is no connection, or why the last messages were rejected; else empty.
         subscribed: set while the subscriptions are granted.
     """
 
@@ -148,6 +148,9 @@ class SensorLink:
                     break
                 if outcome is not None:
                     raise outcome
+            else:
+                if sends:
+                    self.problem = ""
             await self._has_unsent.wait()
         raise SessionLostError(connection.lost.result())
 

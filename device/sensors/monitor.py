@@ -85,6 +85,9 @@ class Monitor:
         machine: its name.
         state: the result of `encode` before a restart, or nothing.
         alarm_since: the start of the stored stretch of an open alarm, or None. It replaces an unreadable state.
+
+    Attributes:
+        failure: the cause of the last result in the state `failed`.
     """
 
     def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None) -> None:
@@ -92,7 +95,7 @@ class Monitor:
         self._state = _restore(machine, state, alarm_since) if state else _State()
         self._unsaved: dict[float, Stretch] = {}
         self._stretch: Stretch | None = None
-        self._failure = ""
+        self.failure = ""
 
     @property
     def has_alarm(self) -> bool:
@@ -170,8 +173,8 @@ class Monitor:
             return replace(result, label=model.name_classes(outputs), probability=probability)
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
         except (ConfigError, ValueError, RuntimeError) as error:
-            if str(error) != self._failure:
-                self._failure = str(error)
+            if str(error) != self.failure:
+                self.failure = str(error)
                 _log.error("model version %d gives no result: %s", result.version, error)
             return replace(result, state=ResultState.FAILED)
 

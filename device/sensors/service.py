@@ -1,13 +1,15 @@
 """The sensor process: collects readings, and publishes a result for each machine in each period.
 
-It reads pickled messages from the device on stdin: a `Setup`, then the `Window` of each model in training. It writes a
-byte to stdout when the release should be calibrated again, and ends when stdin closes.
+It reads pickled messages from the device on stdin: a `Setup`, then the `Window` of each model in training. It writes
+lines to stdout: an empty one when the release should be calibrated again, and each new `SensorHealth` as JSON. It
+ends when stdin closes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import faulthandler
+import json
 import logging
 import math
 import os
@@ -18,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import IO, Final
 
 import numpy as np
@@ -28,7 +30,7 @@ from fleetfed.device.sensors.buffer import Window
 from fleetfed.device.sensors.collector import Collector
 from fleetfed.device.sensors.link import SensorLink
 from fleetfed.device.sensors.messages import ResultState, SensorResult, SensorStatus, iso_time
-from fleetfed.device.sensors.supervisor import Setup
+from fleetfed.device.sensors.supervisor import SensorHealth, Setup
 from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.shared.data.readings.store import ReadingStore
@@ -48,6 +50,9 @@ _IDLE_PERIOD: Final = 10.0
 """Seconds between results while no model gives a period."""
 _STATUS_SECONDS: Final = 10.0
 _HANG_SECONDS: Final = 300
+_LONGEST_PROBLEM: Final = 500
+_REPORT_SECONDS: Final = 60.0
+"""The time between reports of silent sensors. Each report rewrites the status file, often on flash memory."""
 _NICENESS: Final = 10
 
 
@@ -58,12 +63,19 @@ class SensorService:
         setup: the settings.
         store: the open store.
         on_news: called when a new machine or a label is stored.
+        on_health: called when the health changes.
 
     Attributes:
         training: the window of the model in training, or None. Any thread may set it.
     """
 
-    def __init__(self, setup: Setup, store: ReadingStore, on_news: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        setup: Setup,
+        store: ReadingStore,
+        on_news: Callable[[], object],
+        on_health: Callable[[SensorHealth], object] = lambda _: None,
+    ) -> None:
         config = self._config = setup.sensors
         assert config.broker is not None
         self._topics, self._release, self._on_news = setup.topics, setup.release, on_news
@@ -83,6 +95,10 @@ class SensorService:
         self._released: Window | None = None
         self._release_problem = ""
         self._windows: list[Window] = []
+        self._on_health = on_health
+        self._health: SensorHealth | None = None
+        self._results: dict[str, SensorResult] = {}
+        self._silence_at = -math.inf
         self._last_time = 0.0
         self._published: set[str] = set()
         self._status, self._status_at = SensorStatus(online=False), 0.0
@@ -108,10 +124,12 @@ class SensorService:
         row = math.floor((now - grace) / period)
         if row * period != self._last_time:
             self._last_time = row * period
+            self._results = {}
             for name in self._collector.machines:
                 result = self._result(name, row, now)
                 if self._release_problem and self._model is None and result.state is ResultState.LEARNING:
                     result = replace(result, state=ResultState.FAILED)
+                self._results[name] = result
                 self._link.publish(self._topics.result(name), messages.encode(result))
         for name in self._published - self._collector.machines.keys():
             self._link.publish(self._topics.result(name), b"")
@@ -121,6 +139,7 @@ class SensorService:
             self._collector.has_news = False
             self._on_news()
         self._publish_status(now)
+        self._report_health(now)
         return (row + 1) * period + grace
 
     def _load_release(self) -> str:
@@ -173,6 +192,46 @@ class SensorService:
             self._status, self._status_at = status, now
             self._link.publish(self._topics.status, messages.encode(status))
 
+    def _report_health(self, now: float) -> None:
+        broker = ""
+        silence = ""
+        if self._link.problem:
+            broker = f"cannot use the sensors' broker at {self._link.problem}"[:_LONGEST_PROBLEM]
+        else:
+            silence = self._find_silence()[:_LONGEST_PROBLEM]
+        reported = self._health.input if self._health else ""
+        if silence and silence != reported:
+            if abs(now - self._silence_at) < _REPORT_SECONDS:
+                silence = reported
+            else:
+                self._silence_at = now
+        health = SensorHealth(broker=broker, input=silence, fault=self._find_fault()[:_LONGEST_PROBLEM])
+        if health != self._health:
+            self._health = health
+            self._on_health(health)
+
+    def _find_silence(self) -> str:
+        remedy = "`fleetfed-device check` shows what arrives"
+        if not self._collector.machines:
+            return f"no sensor has sent a usable reading. {remedy}"
+        for name, result in self._results.items():
+            if result.channels:
+                machine = f" of {name}" if name else ""
+                return f"the readings of {', '.join(result.channels)}{machine} are {result.state}. {remedy}"
+        return ""
+
+    def _find_fault(self) -> str:
+        if self._release_problem:
+            return f"the sensor process cannot load the latest release: {self._release_problem}"
+        for name, machine in self._collector.machines.items():
+            if name in self._results and self._results[name].state is ResultState.FAILED:
+                return f"the released model gives no result: {machine.monitor.failure}"
+        return ""
+
+
+def _send_health(health: SensorHealth) -> None:
+    os.write(1, json.dumps(asdict(health)).encode() + b"\n")
+
 
 def _window_of(model: LoadedModel) -> Window | None:
     if "series" not in model.about:
@@ -208,7 +267,7 @@ def main() -> int:
     units = {name: source.unit for name, source in setup.sensors.channels.items()}
     try:
         with closing(ReadingStore(setup.store, units, most_bytes=setup.most_bytes)) as store:
-            service = SensorService(setup, store, lambda: os.write(1, b"\n"))
+            service = SensorService(setup, store, lambda: os.write(1, b"\n"), _send_health)
             service.training = pickle.load(pipe)  # noqa: S301 - from the device
             threading.Thread(target=_follow_device, args=(pipe, service, stop), daemon=True).start()
             # A flood then takes little of the CPU time that a training needs.

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import pickle
+import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from fleetfed.device.sensors.messages import SensorTopics
 from fleetfed.shared.data.config import DataConfig
@@ -27,6 +28,10 @@ _log = logging.getLogger(__name__)
 _FIRST_PAUSE: Final = 1.0
 _LONGEST_PAUSE: Final = 60.0
 _STOP_SECONDS: Final = 10.0
+STABLE_SECONDS = 60.0
+"""The time that a process must last until the crashes before it no longer count."""
+_LONGEST_LINE: Final = 1 << 16
+_LONGEST_CAUSE: Final = 300
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,21 +75,54 @@ class CalibrationDue:
     """The event that a new machine or a label was stored."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SensorHealth:
+    """What the process reports about itself. As an event, it also announces a change of `SensorProcess.fault`.
+
+    Attributes:
+        broker: why the sensors' broker is unusable.
+        input: why readings are missing, although the broker works.
+        fault: why the released model gives no results. Unlike the other two, this makes the device unhealthy.
+    """
+
+    broker: str = ""
+    input: str = ""
+    fault: str = ""
+
+
 class SensorProcess:
     """The process of one task.
 
     Args:
         setup: its settings.
         on_event: called in another thread.
+
+    Attributes:
+        health: the last report.
     """
 
-    def __init__(self, setup: Setup, on_event: Callable[[CalibrationDue], object]) -> None:
-        self._setup, self._on_event = setup, on_event
+    def __init__(self, setup: Setup, on_event: Callable[[CalibrationDue | SensorHealth], object]) -> None:
+        self._setup = setup
+        self._on_event = on_event
+        self.health = SensorHealth(broker="the sensor process has not connected to the sensors' broker yet")
+        self._crashes = 0
+        self._last_crash = ""
+        self._last_line = ""
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._process: subprocess.Popen[bytes] | None = None
         self._window: tuple[Series, int] | None = None
         self._thread = logs.make_thread(self._keep_running, name="sensors")
+
+    @property
+    def fault(self) -> str:
+        """Why this software reads no sensors or publishes no results; empty if it does, or lacks only its input."""
+        return self._last_crash or self.health.fault
+
+    @property
+    def keeps_crashing(self) -> bool:
+        """Whether a restart has not helped."""
+        return self._crashes > 1
 
     def start(self) -> None:
         """Start the process."""
@@ -118,17 +156,34 @@ class SensorProcess:
     def _keep_running(self) -> None:
         pause = _FIRST_PAUSE
         while True:
-            began = time.monotonic()
+            recovery = threading.Timer(STABLE_SECONDS, self._on_stable)
+            recovery.daemon = True
+            recovery.start()
+            status = None
             try:
-                outcome = f"has ended with status {self._run_once()}"
+                status = self._run_once()
+                outcome = f"has ended with status {status}"
+                if status > 0 and self._last_line:
+                    outcome += f": {self._last_line}"
             except OSError as error:
                 outcome = f"cannot run: {error}"
-            if time.monotonic() - began > _LONGEST_PAUSE:
-                pause = _FIRST_PAUSE
+            recovery.cancel()
+            # A service manager sends SIGTERM to all processes of the service: the device's own is about to arrive.
+            if status in (0, -signal.SIGTERM) and self._closed.wait(_FIRST_PAUSE):
+                return
+            pause = min(2 * pause, _LONGEST_PAUSE) if self._crashes else _FIRST_PAUSE
+            self._crashes += 1
+            self._last_crash = f"the sensor process {outcome}"
+            self._on_event(self.health)
             if self._closed.wait(pause):
                 return
-            _log.error("the sensor process %s. It is restarted", outcome)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            _log.error("%s. It is restarted", self._last_crash)
+
+    def _on_stable(self) -> None:
+        if self._crashes:
+            self._crashes = 0
+            self._last_crash = ""
+            self._on_event(self.health)
 
     def _run_once(self) -> int:
         with self._lock:
@@ -138,13 +193,37 @@ class SensorProcess:
                 [sys.executable, "-P", "-m", "fleetfed.device.sensors.service"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
                 env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
                 process_group=0,
             )
             self._send(self._setup)
             self._send(self._window)
-        with process:
+        self._last_line = ""
+        relay = logs.make_thread(self._relay_log, process.stderr, name="sensor-log")
+        relay.start()
+        # Closing stdin fails if the process has ended before it read its setup.
+        with suppress(BrokenPipeError), process:
             assert process.stdout is not None
-            while os.read(process.stdout.fileno(), 4096):
-                self._on_event(CalibrationDue())
+            while line := process.stdout.readline(_LONGEST_LINE):
+                self._on_report(line)
+            relay.join()
         return process.returncode
+
+    def _on_report(self, line: bytes) -> None:
+        if line == b"\n":
+            self._on_event(CalibrationDue())
+            return
+        try:
+            self.health = SensorHealth(**json.loads(line))
+        except (ValueError, TypeError):
+            _log.warning("the sensor process printed %r", line[:_LONGEST_CAUSE])
+        else:
+            self._on_event(self.health)
+
+    def _relay_log(self, pipe: IO[bytes]) -> None:
+        """Pass the process's log on. Its last line names the cause of a crash, even of one during the imports."""
+        while line := pipe.readline(_LONGEST_LINE):
+            self._last_line = line.decode(errors="replace").strip()[-_LONGEST_CAUSE:]
+            with suppress(OSError):
+                os.write(2, line)

@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.training.caches import with_cache
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import Signals, Trainer, Work
 from fleetfed.shared.data.reading import READING
@@ -177,9 +176,7 @@ class _Server:
                 message.configure_logging()
                 for directory in message.search_path:
                     plugins.search_in(directory)
-                trainer = trainers.setdefault(
-                    message.config.state, cache(partial(make_trainer, with_cache(message.config)))
-                )
+                trainer = trainers.setdefault(message.config.state, cache(partial(make_trainer, message.config)))
                 continue
             reply = self._do(message, trainer)
             # The device ends this process with SIGKILL, which would lose what the user's code has printed.

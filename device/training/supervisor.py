@@ -34,6 +34,7 @@ from typing import Any, Final, TypeVar
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training import child
+from fleetfed.device.training.caches import with_cache
 from fleetfed.device.training.child import Heartbeat, Raised, Returned, Setup, Signal, UserCodeError
 from fleetfed.device.training.delays import DelayMeter
 from fleetfed.device.training.trainer import Signals, Trainer, TrainingCancelledError, Work
@@ -103,6 +104,7 @@ class TrainerProcess:
         config: the device's configuration.
         directory: where the user's modules are searched, in addition to the installed ones.
         slot: the process that this task shares with others, so that the device trains one task at a time.
+        cached: whether the data is read through the caches in the state directory.
 
     Attributes:
         hang_seconds: the setting.
@@ -115,8 +117,10 @@ class TrainerProcess:
         on_reading: called when one of these two changes.
     """
 
-    def __init__(self, config: DeviceConfig, directory: Path, slot: ProcessSlot | None = None) -> None:
-        self._config = config
+    def __init__(
+        self, config: DeviceConfig, directory: Path, slot: ProcessSlot | None = None, *, cached: bool = True
+    ) -> None:
+        self._config = with_cache(config) if cached else config
         self._search_path = [*map(Path, sys.path), directory]
         self._slot = slot or ProcessSlot()
         self._slot.users.add(self)

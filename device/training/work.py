@@ -135,6 +135,18 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckRuntime:
+    """Check that the trainer loads, with the runtime for the model with this card or, before there is one, for any."""
+
+    card: ModelCard | None
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> None:
+        """Raise as `TfliteTrainer.check_runtime`."""
+        if isinstance(trainer, TfliteTrainer):
+            trainer.check_runtime(self.card)
+
+
+@dataclass(frozen=True, slots=True)
 class CheckData:
     """Check that the data can be trained on, by the model with this card or, before there is one, by any."""
 

@@ -12,14 +12,37 @@ from typing import Any, Final, TypeVar, cast
 from securesystemslib.exceptions import UnverifiedSignatureError
 from securesystemslib.signer import KEY_FOR_TYPE_AND_SCHEME, Key, Signature
 from tuf.api.exceptions import RepositoryError
-from tuf.api.metadata import BaseFile, Metadata, MetaFile, Role, Root, Snapshot, TargetFile, Targets, Timestamp
+from tuf.api.metadata import (
+    BaseFile,
+    DelegatedRole,
+    Delegations,
+    Metadata,
+    MetaFile,
+    Role,
+    Root,
+    Snapshot,
+    TargetFile,
+    Targets,
+    Timestamp,
+)
 from tuf.api.serialization import DeserializationError, SerializationError
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, KeyId, key_id
 
-__all__ = ["MetaFile", "Metadata", "Role", "Root", "Snapshot", "TargetFile", "Targets", "Timestamp"]
+__all__ = [
+    "DelegatedRole",
+    "Delegations",
+    "MetaFile",
+    "Metadata",
+    "Role",
+    "Root",
+    "Snapshot",
+    "TargetFile",
+    "Targets",
+    "Timestamp",
+]
 
 S = TypeVar("S", Root, Timestamp, Snapshot, Targets)
 

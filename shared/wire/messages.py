@@ -697,7 +697,8 @@ class MemberStatus:
         clock_offset: milliseconds that the member's clock is ahead of the fleet's, as it measured; 0 also for unknown.
         problem: why a device takes no part, as a stable label: a `DataProblem`, the `DeclineReason` of a training
             process that keeps failing, ``disk_unwritable`` if it stopped because its disk is full or broken,
-            ``state_unreadable``, or the condition for which it rests; empty for no problem.
+            ``state_unreadable``, ``crash_loop``, ``sensor_crash_loop``, or the condition for which it rests; empty for
+            no problem.
         failure: the `DeclineReason` with which a device's training process last failed; empty after ten updates since.
         failure_round: the round that this failure cost the device.
         held_back: why applications on a device do not get its latest model, as a stable label; empty if they do.

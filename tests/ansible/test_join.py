@@ -29,12 +29,13 @@ PIECES = [
 ]
 EXAMPLES = "label," + ",".join(f"p{number}" for number in range(64)) + "\n" + ("3" + ",0.5" * 64 + "\n") * 40
 SPY = """
-import os, pathlib, pwd, sys
+import os, pathlib, pwd
 def spy(x, y):
     status = [line for line in open("/proc/self/status") if line.startswith(("Cap", "NoNewPrivs", "Seccomp"))]
     system = "read-only" if os.statvfs("/etc").f_flag & os.ST_RDONLY else "writable"
     seen = "\\n".join([pwd.getpwuid(os.getuid()).pw_name, os.environ["MINE"], system, "".join(status)])
-    pathlib.Path(__file__).with_name("seen-trial" if "check" in sys.argv else "seen-service").write_text(seen)
+    is_trial = b"check" in pathlib.Path(f"/proc/{os.getppid()}/cmdline").read_bytes()
+    pathlib.Path(__file__).with_name("seen-trial" if is_trial else "seen-service").write_text(seen)
     return x, y
 """
 RENDER = """
@@ -200,7 +201,7 @@ def test_the_trial_has_the_services_account_sandbox_and_drop_ins(host: LoneHost)
     [
         ("no-runtime", "echo 'raise ImportError(\"GLIBC\")' > ai_edge_litert/__init__.py", "GLIBC"),
         ("no-training", "echo 'TfliteTrainer.train = None' >> fleetfed/device/training/tflite.py", "device training"),
-        ("crash", "echo 'run_trial = lambda _: __import__(\"os\").abort()' >> fleetfed/device/trial.py", "status 6"),
+        ("crash", "echo 'run_trial = lambda *_: __import__(\"os\").abort()' >> fleetfed/device/trial.py", "status 6"),
     ],
     ids=["runtime", "training", "crash"],
 )

@@ -10,15 +10,16 @@ from fleetfed_testing.small_models import manifest_of
 from fleetfed.device import cli
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
+from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Manifest
 
 
-def install_model(directory: Path) -> tuple[Manifest, ModelCard]:
+def install_model(directory: Path, model: BuiltModel | None = None) -> tuple[Manifest, ModelCard]:
     import hashlib
 
-    model = zoo.load("digits", seed=1)
+    model = model or zoo.load("digits", seed=1)
     store = DeviceStore(directory / "state")
     manifest, blobs = manifest_of(model.data, model.card, version=3, sha256=hashlib.sha256(model.data).digest())
     for blob in blobs:

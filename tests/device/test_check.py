@@ -9,11 +9,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.faults import plant_fault
 
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.system.files import lock_directory
 from tests.device.command import install_model, run
+
+REHEARSED = {"serving": "", "masking": "", "patching": ""}
 
 
 @pytest.fixture(autouse=True)
@@ -75,11 +78,11 @@ def test_trial_reports_only_the_checks_that_could_run(
     assert trial(directory, capfd) == {"runtime": "", "data": ""}
     assert not (directory / "state").exists()
     install_model(directory)
-    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": ""}
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "", **REHEARSED}
     (directory / "data.npz").unlink()
     assert "data.npz: No such file" in trial(directory, capfd)["data"]
-    for package in ("ai_edge_litert", "tflite_runtime"):
-        monkeypatch.setitem(sys.modules, f"{package}.interpreter", None)
+    hidden = {"ai_edge_litert.interpreter": None, "tflite_runtime.interpreter": None}
+    plant_fault(directory, monkeypatch, "device.training.child", f"sys.modules.update({hidden})")
     (problem,) = trial(directory, capfd).values()
     assert "no TFLite runtime" in problem
 
@@ -94,7 +97,7 @@ def test_trial_reports_the_error_of_a_trainer_that_also_prints(
     )
     settings = directory / "device.toml"
     settings.write_text('trainer = "noisy_trainer:Trainer"\n' + settings.read_text())
-    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "KeyError: 'oops'"}
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "KeyError: 'oops'", **REHEARSED}
 
 
 @pytest.mark.skipif(bool(os.geteuid()), reason="needs root")

@@ -1,4 +1,4 @@
-"""Covers the health of a whole device: it is healthy only if it can train, and notices when a cause has gone."""
+"""Covers the health of a whole device: it is healthy only if it does every job, and notices when a cause has gone."""
 
 from __future__ import annotations
 
@@ -7,16 +7,21 @@ import sys
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.brokers import Embedded, FleetPki
 from fleetfed_testing.device_site import Site
+from fleetfed_testing.faults import BROKEN, plant_fault
 
 from fleetfed.device import config, worker
+from fleetfed.device.sensors import supervisor
 from fleetfed.device.serving import updater
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.trial import run_trial
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.wire.messages import DeclineReason, Training
+from fleetfed.shared.wire.messages import DeclineReason, MemberState, Training
 from tests.device.command import run
+
+SENSORS = '[data.sensors]\nbroker = {{ host = "127.0.0.1", port = {} }}\nchannels.flow.topic = "plant/+/flow"'
 
 
 def health(site: Site) -> int:
@@ -120,8 +125,67 @@ def test_trial_fails_its_runtime_check_if_torch_does_not_import(
         (site.directory / "torch.py").write_text(f"raise {error}")
         (site.directory / "safetensors.py").touch()
         monkeypatch.syspath_prepend(site.directory)
+        monkeypatch.setenv("PYTHONPATH", str(site.directory), prepend=os.pathsep)
+    else:
+        plant_fault(site.directory, monkeypatch, "device.training.child", "sys.modules['torch'] = None")
     settings = config.load(site.settings('torch_module = "net:make"\n[data]\npath = "data.npz"'))
     with pytest.raises(DataError) as caught:
         make_trainer(settings)
     assert caught.value.problem is DataProblem.NO_RUNTIME
     assert run_trial(settings) == {"runtime": str(caught.value)}
+
+
+def wait_for_presence(site: Site, state: MemberState, problem: str = "") -> None:
+    members = site.gateway.presence.values()
+    site.gateway.wait(lambda: any((each.state, each.problem) == (state, problem) for each in members))
+
+
+def test_device_names_silent_sensors_and_a_lost_sensor_broker_and_stays_ready(
+    site: Site, fleet_pki: FleetPki, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plant = Embedded(site.directory / "plant", fleet_pki, tls=False)
+    try:
+        site.thread(text=SENSORS.format(plant.port))
+        site.wait_status(lambda s: "no sensor has sent" in s["sensor_input"] and not s["sensor_broker"])
+    finally:
+        plant.stop()
+    site.wait_status(lambda s: s["sensor_broker"] and not s["not_ready_reason"])
+    assert health(site) == 0
+    wait_for_presence(site, MemberState.READY)
+    run("status", "--config", site.directory / "device.toml")
+    assert f"sensors' broker at 127.0.0.1:{plant.port}" in capsys.readouterr().out
+
+
+def test_device_is_not_ready_until_its_sensor_process_stops_crashing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault = plant_fault(site.directory, monkeypatch, "device.sensors", "raise ImportError('broken on purpose')")
+    monkeypatch.setattr(supervisor, "_FIRST_PAUSE", 0.1)
+    site.thread(text=SENSORS.format(1))
+    wait_for_presence(site, MemberState.NOT_READY, "sensor_crash_loop")
+    site.wait_status(lambda s: "broken on purpose" in s["not_ready_reason"])
+    assert health(site) == 1
+    monkeypatch.setattr(supervisor, "STABLE_SECONDS", 0.1)
+    fault.unlink()
+    wait_for_presence(site, MemberState.READY)
+    site.wait_status(lambda s: not s["not_ready_reason"])
+
+
+@pytest.mark.slow
+def test_device_that_crashed_twice_is_not_ready_until_an_update_is_accepted(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault = plant_fault(site.directory, monkeypatch, "device.update", f"sign = {BROKEN}")
+    site.publish_model()
+    plan, plan_hash = site.next_plan()
+    for _ in range(2):
+        assert site.gateway.wait(site.process().poll) == 1
+    site.gateway.end_round(plan.round, plan_hash)
+    fault.unlink()
+    site.process()
+    wait_for_presence(site, MemberState.NOT_READY, "crash_loop")
+    assert "crashed 2 times in a row: ValueError" in site.status["not_ready_reason"]
+    assert health(site) == 1
+    site.next_plan()
+    wait_for_presence(site, MemberState.READY)
+    site.wait_status(lambda s: not s["not_ready_reason"])

@@ -1,0 +1,104 @@
+"""Notice that the device keeps crashing. Each new process would otherwise report that it is ready.
+
+A run is recorded as a crash when it begins, and a clean stop deletes the record. So a signal counts too. The record is
+void after a boot or a change of release, so a power cut does not count, and a rollback inherits nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Self
+
+from fleetfed.shared.clock import steady_ms
+from fleetfed.shared.errors import NotReadyError, UnreadableStateError
+from fleetfed.shared.system.fatal import disk_remedy
+from fleetfed.shared.system.files import write_unsynced
+from fleetfed.shared.version import VERSION
+
+_log = logging.getLogger(__name__)
+
+STABLE: Final = 60_000
+"""Milliseconds after which a new process is ready again, unless it trains. Rounds may not open without it."""
+FORGOTTEN: Final = 3_600_000
+"""Milliseconds after which earlier crashes no longer count toward the next."""
+_ERRORS: Final = 2
+_KILLS: Final = 3
+"""The crashes in a row that make a loop, if the last was an error or a signal. A person may have sent a signal."""
+_LONGEST_CAUSE: Final = 300
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+class CrashRecord:
+    """A context around one run of a device, which holds the lock on its state directory.
+
+    Args:
+        state: The device's state directory.
+        tasks: The names of its tasks.
+        steady: A monotonic clock, in milliseconds.
+
+    Attributes:
+        problem: Describes the crash loop; empty if there is none.
+    """
+
+    def __init__(self, state: Path, tasks: Iterable[str], steady: Callable[[], int] = steady_ms) -> None:
+        self._path = state / "crashes.json"
+        self._steady = steady
+        self._began = steady()
+        self._lock = threading.Lock()
+        self._unstable = set(tasks)
+        self._unproven = set(self._unstable)
+        self._origin = f"{VERSION} {Path(__file__).parent}"
+        with suppress(OSError):
+            self._origin += f" {_BOOT_ID.read_text().strip()}"
+        self._count, cause = self._read()
+        self.problem = ""
+        if self._count >= (_ERRORS if cause else _KILLS):
+            cause = cause or "it was killed, for example for lack of memory"
+            self.problem = f"the device has crashed {self._count} times in a row: {cause}. See its log"
+
+    def __enter__(self) -> Self:
+        self._write()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        # An outage, an unreadable file and a failed disk have their own reports, which end with the repair.
+        is_reported = isinstance(error, NotReadyError | UnreadableStateError)
+        if error is None or is_reported or disk_remedy(error, self._path.parent):
+            with suppress(OSError):
+                self._path.unlink()
+        else:
+            self._write(f"{type(error).__name__}: {error}"[:_LONGEST_CAUSE])
+
+    def on_idle(self, task: str, *, has_contributed: bool) -> None:
+        """Record that a task is not training, and whether an update of this run was accepted."""
+        uptime = self._steady() - self._began
+        with self._lock:
+            if has_contributed or uptime >= STABLE:
+                self._unstable.discard(task)
+            if has_contributed or uptime >= FORGOTTEN:
+                self._unproven.discard(task)
+            if not self._unstable:
+                self.problem = ""
+            if self._count and not self._unproven:
+                self._count = 0
+                self._write()
+
+    def _read(self) -> tuple[int, str]:
+        # The file is not synced, so a power cut may leave anything.
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            record = json.loads(self._path.read_bytes())
+            if record["origin"] == self._origin:
+                return int(record["count"]), str(record["cause"])
+        return 0, ""
+
+    def _write(self, cause: str = "") -> None:
+        record = {"origin": self._origin, "count": self._count + 1, "cause": cause}
+        try:
+            write_unsynced(self._path, json.dumps(record).encode())
+        except OSError as error:
+            _log.warning("cannot write %s, so a crash loop would not be reported: %s", self._path, error)

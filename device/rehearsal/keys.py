@@ -1,0 +1,107 @@
+"""The keys and the trust metadata of a fleet that exists only in memory."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from typing import Any, Final
+
+from fleetfed.shared.clock import DAY
+from fleetfed.shared.trust import files, tuf
+from fleetfed.shared.trust.certificates import Certificate, Role, issue
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.signer import Signer
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.trust import TrustBundle
+
+NAME: Final = "trial"
+"""The name of the fleet and of its site."""
+_POLICY: Final = b'modes = ["plain", "secure"]\nminimum_cohort = 2\n'
+
+
+class ThrowawayKeys:
+    """The members of one task.
+
+    Args:
+        task: The task's name; empty for the default task.
+        now: Unix milliseconds. Everything is valid for a day before and after that.
+
+    Attributes:
+        device: The device's identity, with current trust metadata.
+        coordinator, gateway: Sign as these members.
+    """
+
+    def __init__(self, task: str, now: int) -> None:
+        self._task = task
+        self._now = now
+        self._expires = tuf.moment(now + DAY)
+        self._serials = itertools.count(1)
+        self._authority = SigningKey.generate()
+        self._owner = SigningKey.generate()
+        coordinator_key = SigningKey.generate()
+        self._root = self._make_root()
+        self._bundle = self._make_bundle(coordinator_key)
+        self.device = self._certify(SigningKey.generate(), Role.DEVICE)
+        self.coordinator = _signer_of(self._certify(coordinator_key, Role.COORDINATOR))
+        self.gateway = _signer_of(self._certify(SigningKey.generate(), Role.GATEWAY))
+
+    def _certify(self, key: SigningKey, role: Role) -> Identity:
+        certificate = Certificate(
+            serial=next(self._serials),
+            role=role,
+            fleet=NAME,
+            id=f"{NAME}-{role.name.lower()}",
+            site=NAME,
+            not_before=self._now - DAY,
+            not_after=self._now + DAY,
+            public_key=key.public,
+        )
+        return Identity(
+            key=key,
+            certificate=certificate,
+            encoded_certificate=issue(certificate, self._authority),
+            authority_key=self._authority.public,
+            root=self._root,
+            bundle=self._bundle,
+            task=self._task,
+        )
+
+    def _make_root(self) -> bytes:
+        root = tuf.Root(expires=self._expires, consistent_snapshot=False)
+        for role in root.roles:
+            root.add_key(tuf.Ed25519Key.of(self._owner.public, NAME), role)
+        return self._sign(root)
+
+    def _make_bundle(self, coordinator: SigningKey) -> bytes:
+        roles = [role.name.lower() for role in Role]
+        authorities = f'[[authority]]\nname = "{NAME}"\nkey = "{self._authority.public.hex()}"\nroles = {roles}\n'
+        named = {files.POLICY: _POLICY, files.AUTHORITIES: authorities.encode()}
+        hashes = {path: tuf.TargetFile.from_data(path, data, ["sha256"]) for path, data in named.items()}
+        key = tuf.Ed25519Key.of(coordinator.public, NAME)
+        rounds = tuf.DelegatedRole(tuf.ROUNDS, [key.keyid], threshold=1, terminating=True, paths=["rounds/*"])
+        delegations = tuf.Delegations({key.keyid: key}, {tuf.ROUNDS: rounds})
+        targets = self._sign(tuf.Targets(expires=self._expires, targets=hashes, delegations=delegations))
+        snapshot = self._sign(tuf.Snapshot(expires=self._expires, meta={tuf.TARGETS_META: _reference_to(targets)}))
+        timestamp = tuf.Timestamp(
+            expires=self._expires,
+            snapshot_meta=_reference_to(snapshot),
+            unrecognized_fields={tuf.ISSUED: self._now, tuf.REVOCATIONS: 0},
+        )
+        bundle = TrustBundle(
+            roots=(self._root,), targets=targets, snapshot=snapshot, timestamp=self._sign(timestamp), files=named
+        )
+        return codec.encode(bundle)
+
+    def _sign(self, content: Any) -> bytes:
+        metadata = tuf.Metadata(content)
+        tuf.sign(metadata, self._owner)
+        return metadata.to_bytes()
+
+
+def _reference_to(metadata: bytes) -> tuf.MetaFile:
+    return tuf.MetaFile.from_data(1, metadata, ["sha256"])
+
+
+def _signer_of(identity: Identity) -> Signer:
+    return identity.signer(sequence=itertools.count(1).__next__, randomness=os.urandom)
