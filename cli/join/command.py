@@ -56,7 +56,11 @@ def _check(options: argparse.Namespace) -> int:
     for each in _services(options, None):
         problem = each.problem()
         note = "" if problem else each.waits_for()
-        outcomes[each] = Outcome({Check.HEALTH: problem}, note=note)
+        checks: dict[str, str] = {Check.HEALTH: problem}
+        if each.name == "device":
+            checks[Check.SENSOR_BROKER] = each.sensor_broker_problem()
+            checks[Check.NOTICE] = each.notice()
+        outcomes[each] = Outcome(checks, note=note)
     report(options, outcomes, changed=False)
     return int(any(each.problem_of(Check.HEALTH) for each in outcomes.values()))
 
@@ -117,7 +121,7 @@ def _try_and_run(changed: list[Installation], services: Sequence[LocalService]) 
         return 0
     for outcome in outcomes:
         if outcome.failure:
-            console.print_lines(f"warning: the device cannot train: {outcome.failure}", file=sys.stderr)
+            console.print_lines(f"warning: the device {outcome.failed_job}", file=sys.stderr)
         elif outcome.warning:
             console.print_lines(f"warning: device: {outcome.warning}", file=sys.stderr)
     return foreground.run(services)

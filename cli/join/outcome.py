@@ -6,23 +6,42 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from fleetfed.shared.system.jobs import Job
+
 
 class Check(StrEnum):
     """A check. Releases compare their results by these names, so the names never change."""
 
     PROCESS = "process"
     """The service runs, can read its state, and does not restart."""
-    CONNECTION = "connection"
+    CONNECTION = Job.CONNECTION
     HEALTH = "health"
     """The status of a connected service shows no problem, as for `fleetfed join --check`."""
+    SENSOR_BROKER = "sensor_broker"
+    """A device can use its sensors' broker. An outage fails this under both releases, and so stops no upgrade."""
+    NOTICE = "notice"
+    """No sensor is silent, and no model is held back. Only `fleetfed join --check` has this, as a warning."""
     TRIAL = "trial"
-    """A device's trial step neither crashes nor hangs. It has the following three checks for each task."""
+    """A device's trial neither crashes nor hangs. It has the following checks for each task."""
     RUNTIME = "runtime"
     DATA = "data"
-    TRAINING = "training"
+    TRAINING = Job.TRAINING
+    MASKING = Job.MASKING
+    PATCHING = Job.PATCHING
+    SERVING = Job.SERVING
+    SENSORS = Job.SENSORS
+    RESULTS = Job.RESULTS
 
 
-SELF_CONTAINED: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING)
+REHEARSED: Final = {
+    Check.MASKING: "mask and sign an update",
+    Check.PATCHING: "apply a patch",
+    Check.SERVING: "serve a release",
+    Check.SENSORS: "read sensors",
+    Check.RESULTS: "publish results",
+}
+"""The jobs that a trial runs against a scripted fleet and scripted sensors, as messages name them."""
+SELF_CONTAINED: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *REHEARSED)
 """The checks that neither an outage nor missing data can fail."""
 
 
@@ -53,6 +72,17 @@ class Outcome:
         return self.problem_of(Check.CONNECTION, *SELF_CONTAINED)
 
     @property
+    def failed_job(self) -> str:
+        """The job that a failed trial could not do, and why."""
+        if not self.problem_of(Check.TRIAL, Check.RUNTIME, Check.TRAINING):
+            for check, job in REHEARSED.items():
+                if problem := self.problem_of(check):
+                    return f"cannot {job}: {problem}"
+        return f"cannot train: {self.failure}"
+
+    @property
     def warning(self) -> str:
         """What to tell the person at the machine, although it does not make `fleetfed join` fail."""
-        return self.problem_of(Check.DATA) or self.note
+        causes = [self.problem_of(Check.SENSOR_BROKER), self.problem_of(Check.NOTICE)]
+        causes.append(self.problem_of(Check.DATA) or self.note)
+        return "; ".join(filter(None, causes))

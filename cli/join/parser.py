@@ -13,7 +13,7 @@ _DESCRIPTION: Final = """\
 Make this machine a member of a fleet.
 
 The command writes the keys and the configuration, installs and starts the systemd services,
-and waits until they are connected. A device then trains one step as a trial. It is safe to
+and waits until they are connected. A device then tries each of its jobs. It is safe to
 repeat. Without an invitation, it applies changed settings to the services that have joined."""
 _EPILOG: Final = """\
 examples:
@@ -23,7 +23,7 @@ examples:
   fleetfed join north.invitation --dir north --run
 
 exit codes:
-  0 connected   1 not connected, unable to train, or rolled back   2 invalid invitation or settings
+  0 connected   1 not connected, a failed trial, or rolled back   2 invalid invitation or settings
   3 corrupt files   4 the hub did not answer"""
 
 

@@ -45,7 +45,7 @@ def _describe(service: LocalService, outcome: Outcome) -> str:
     if problem := outcome.problem_of(Check.PROCESS, Check.CONNECTION):
         return problem
     if outcome.failure:
-        return f"cannot train: {outcome.failure}"
+        return outcome.failed_job
     if problem := outcome.problem_of(Check.HEALTH):
         if Check.CONNECTION in outcome.checks:
             return f"connected, but {problem}"

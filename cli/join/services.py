@@ -217,6 +217,20 @@ class LocalService:
             return ""
         return self._find_in_statuses(lambda status: str(status.get("not_ready", "")))
 
+    def sensor_broker_problem(self) -> str:
+        """Return why a device cannot use its sensors' broker; empty if it can, or has none."""
+        return self._find_in_statuses(lambda status: str(status.get("sensor_broker", "")))
+
+    def notice(self) -> str:
+        """Return which of a device's sensors are silent, or why it holds a model back; empty for neither."""
+
+        def find(status: dict[str, Any]) -> str:
+            release = status.get("release")
+            held_back = release.get("detail", "") if isinstance(release, dict) else ""
+            return "; ".join(str(each) for each in (status.get("sensor_input"), held_back) if each)
+
+        return self._find_in_statuses(find)
+
     def _find_in_statuses(self, find: Callable[[dict[str, Any]], str]) -> str:
         """Return the first text that ``find`` returns for the status of a task. A missing status is empty."""
 

@@ -266,10 +266,13 @@ def wait(service: LocalService, seconds: float) -> Outcome:
             connected_since = min(connected_since, now)
         else:
             connected_since = math.inf
-        required_seconds = _SETTLE if problem else _STEADY
+        checks: dict[str, str] = {Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem}
+        if service.name == "device" and is_connected:
+            checks[Check.SENSOR_BROKER] = service.sensor_broker_problem()
+        required_seconds = _SETTLE if any(checks.values()) else _STEADY
         if now >= min(deadline, connected_since + required_seconds):
             if is_connected:
-                return Outcome({Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem})
+                return Outcome(checks)
             problem = f"{problem or 'it is still starting'}. It keeps trying; see `sudo fleetfed join --check`"
             return Outcome({Check.PROCESS: "", Check.CONNECTION: problem})
         time.sleep(1)

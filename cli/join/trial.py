@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli.join import systemd
-from fleetfed.cli.join.outcome import Check, Outcome
+from fleetfed.cli.join.outcome import REHEARSED, Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
@@ -24,7 +24,7 @@ SECONDS: Final = 600
 """Time limit of a trial. Most of it is for reading a large data set on a slow board."""
 _MAX_OUTPUT: Final = 1 << 16
 _INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
-_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING)
+_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING, *REHEARSED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Completed:
 def in_sandbox(service: LocalService, settings: Table) -> Outcome:
     """Run the trial in a copy of the service's unit, with the owner's additions to that unit.
 
-    A device trains one step. A server only loads its program, because opening its state could migrate that.
+    A device tries each job. A server only loads its program, because opening its state could migrate that.
 
     Raises:
         CommandFailedError: A system command failed.

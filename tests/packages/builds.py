@@ -8,6 +8,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from fleetfed_testing.faults import BROKEN
+
 from deploy.packages import build
 from deploy.packages.catalog import ROOT
 
@@ -21,8 +23,15 @@ FAULTS: Final = {
     "training": ("device/training/tflite.py", "TfliteTrainer.train = lambda *_: int('broken on purpose')"),
     "crash": ("device/run_command.py", "raise SystemExit('broken on purpose')"),
     "server": ("cloud_coordinator/coordinator/service.py", "raise SystemExit('broken on purpose')"),
+    "boot": ("cli/join/boot.py", f"_start = {BROKEN}"),
+    "connection": ("device/link/session.py", "DeviceSession.start = lambda _: None"),
+    "masking": ("shared/secure/masking.py", f"mask = {BROKEN}"),
+    "patching": ("shared/patch/delta.py", f"apply_patch = {BROKEN}"),
+    "serving": ("device/serving/release.py", f"check_file = {BROKEN}"),
+    "sensors": ("device/sensors/collector.py", f"Collector.on_message = {BROKEN}"),
+    "results": ("device/sensors/monitor.py", f"Monitor._with_score = {BROKEN}"),
 }
-"""A file and a line to add to it. The fault ``crash`` passes the trial step, and shows only in the service."""
+"""A file and a line to add to it. Each `Job` has a fault. ``crash`` passes the trial, and shows only in the service."""
 
 
 def library_package(name: str, architecture: str = ARCHITECTURE) -> Path:

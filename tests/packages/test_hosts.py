@@ -21,8 +21,9 @@ from fleetfed_testing.runtime_report import DESCRIBE_RUNTIME
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from deploy.packages import build, catalog
+from fleetfed.shared.system.jobs import Job
 from tests.ansible.bed import ROOT, VOLUMES, run
-from tests.packages.builds import ARCHITECTURE, code_package, library_package
+from tests.packages.builds import ARCHITECTURE, FAULTS, code_package, library_package
 from tests.packages.hosts import NETWORK, Host, image
 from tests.packages.sandbox import run_in_unit
 
@@ -30,9 +31,16 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_g
 
 HUB, BOARD, KIOSK = HOSTS = Host("hub"), Host("board"), Host("kiosk")
 """All servers on Debian 12; a device on Debian 11; a device with a read-only root."""
-BROKEN = {"import": "1.0.1", "training": "1.0.2", "crash": "1.0.3", "server": "1.0.4"}
+BROKEN = {fault: f"1.0.{number}" for number, fault in enumerate(FAULTS, start=1)}
 RUNTIME = "/packages/fleetfed-runtime_*"
 STATE = "/var/lib/fleetfed"
+SETTINGS = f"{STATE}/config/device/device.toml"
+PUMPS = 'model = "detector"\nperiod = 1\nchannels.flow = { unit = "l/min", range = [0, 300] }'
+SENSORS = """
+[tasks.pumps.data.sensors]
+broker.host = "localhost"
+channels.flow = { topic = "plant/+/flow", unit = "l/min" }
+"""
 GUIDE = (ROOT / "docs/how-to/packages.md").read_text()
 
 
@@ -160,11 +168,41 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
     # As after an A/B update, the whole system is new.
     KIOSK.up(KIOSK.container, packages, "--read-only", partition)
     KIOSK.process()
+
+
+# --- Upgrades between rounds ------------------------------------------------------------------------------------------
+
+
+def test_lost_sensor_broker_is_named_and_stops_no_upgrade() -> None:
+    HUB.shell("cat > /root/pumps.toml", stdin=PUMPS)
+    HUB.shell("cd /root; fleetfed model build pumps.toml --out .; fleetfed keys policy allow-model pumps.tflite")
+    operator("task add pumps --model /root/pumps.tflite")
+    BOARD.shell(f"cp {SETTINGS} /root/before.toml; cat >> {SETTINGS}; fleetfed join --start", stdin=SENSORS)
+    BOARD.wait(f"ls {STATE}/device/state/tasks/pumps/models/*.tflite")
+    before = BOARD.shell("readlink /opt/fleetfed/current")
+    for command in (f"dpkg -i {code('1.0')}", "fleetfed join --check", "fleetfed-device status"):
+        assert "sensors' broker at localhost:1883" in BOARD.shell(f"{command} 2>&1")
+    assert BOARD.shell("readlink /opt/fleetfed/current") != before
+
+
+@pytest.mark.parametrize("job", list(Job))
+def test_release_that_fails_one_job_is_rejected_while_no_round_is_open(job: Job) -> None:
+    process = BOARD.process()
+    said = BOARD.shell(f"! FLEETFED_UPGRADE_TIMEOUT=15 dpkg -i {code(BROKEN[job])} 2>&1")
+    assert re.search(rf"the old one passes: (device )?(pumps/)?{job}", said), said
+    assert "stays on 1.0-" in said
+    assert BOARD.running_version() == "1.0"
+    # Only these two jobs need the real service.
+    assert job in (Job.BOOT, Job.CONNECTION) or BOARD.process() == process
+
+
+def test_old_release_trains_after_the_rejected_ones_and_without_its_sensor_broker() -> None:
     operator("round start --rounds 1000 --set interval=10 --set deadline=30 --set expires=45")
     assert_trains()
+    BOARD.shell(f"cat /root/before.toml > {SETTINGS}; fleetfed join --start")
 
 
-# --- Upgrades ---------------------------------------------------------------------------------------------------------
+# --- Upgrades during rounds -------------------------------------------------------------------------------------------
 
 
 def mender(version: str) -> str:
@@ -175,7 +213,7 @@ def mender(version: str) -> str:
     return "mender install /tmp/a.mender 2>&1"
 
 
-@pytest.mark.parametrize("fault", ["import", "training", "crash"])
+@pytest.mark.parametrize("fault", ["import", "crash"])
 def test_mender_reports_a_broken_release_and_the_old_one_runs(fault: str) -> None:
     process = BOARD.process()
     said = BOARD.shell(f"! {mender(BROKEN[fault])}")

@@ -9,11 +9,14 @@ import pytest
 from fleetfed.cli.join.outcome import Outcome
 from fleetfed.cli.join.upgrade import Outcomes, run_join, upgrade
 from fleetfed.shared.control.errors import CommandFailedError
+from fleetfed.shared.system.jobs import Job
 
 GOOD = {"process": "", "connection": "", "health": "", "trial": "", "runtime": "", "data": "", "training": ""}
 OFFLINE = GOOD | {"connection": "no route"}
 NO_DATA = {name: "" for name in GOOD if name != "training"} | {"data": "no file"}
 NO_TRAINING = GOOD | {"training": "KeyError"}
+HEARS = GOOD | {"sensor_broker": ""}
+DEAF = GOOD | {"sensor_broker": "refused"}
 EXITS = {"process": "it exited"}
 Checks = dict[str, str]
 
@@ -46,6 +49,7 @@ class Host:
         pytest.param([OFFLINE], [OFFLINE], id="outage throughout"),
         pytest.param([GOOD, OFFLINE], [OFFLINE], id="outage begins"),
         pytest.param([OFFLINE, GOOD], [OFFLINE, GOOD], id="outage ends"),
+        pytest.param([HEARS, DEAF], [DEAF], id="sensor broker is lost"),
         pytest.param([NO_TRAINING], [NO_TRAINING], id="neither trains"),
         pytest.param([{}], [NO_DATA], id="old release reports nothing"),
     ],
@@ -73,6 +77,7 @@ def test_an_ordinary_upgrade_switches_once(checks: Checks) -> None:
         pytest.param([OFFLINE], [OFFLINE | {"training": "KeyError"}], "training", id="cannot train in an outage"),
         pytest.param([NO_DATA], [{"runtime": "GLIBC"}], "runtime: GLIBC", id="no runtime and no data"),
         pytest.param([OFFLINE, GOOD], [OFFLINE], "connection", id="cannot connect after an outage"),
+        pytest.param([HEARS], [DEAF], "sensor_broker", id="cannot use a sensor broker that works"),
         pytest.param([GOOD, EXITS], [EXITS], "process", id="breaks the old release too"),
         pytest.param([{"b/training": ""}], [{"b/training": "KeyError"}], "b/training", id="one task cannot train"),
         pytest.param([{"b/training": ""}], [{"b/data": ""}], "b/training", id="one task cannot read its model"),
@@ -94,6 +99,14 @@ def test_a_release_that_fails_its_trial_is_never_started(trial: Checks) -> None:
     (problem,) = filter(None, trial.values())
     with pytest.raises(CommandFailedError, match=f"not switched.*{problem}"):
         host.upgrade(trial)
+    assert host.started == ["old"]
+
+
+@pytest.mark.parametrize("job", sorted(set(Job) - {Job.BOOT, Job.CONNECTION}))
+def test_a_release_that_fails_any_job_in_its_trial_is_never_started(job: Job) -> None:
+    host = Host([{f"b/{job}": ""}], [GOOD])
+    with pytest.raises(CommandFailedError, match=f"not switched.*b/{job}: KeyError"):
+        host.upgrade({f"b/{job}": "KeyError"})
     assert host.started == ["old"]
 
 
