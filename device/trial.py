@@ -5,6 +5,7 @@ A trial neither locks nor changes the state directory. So it can run next to the
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import tempfile
@@ -37,6 +38,7 @@ from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.data.retention import EARLIEST
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.system import memory
 from fleetfed.shared.system.jobs import Job
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import (
@@ -62,6 +64,9 @@ class _Findings(dict[str, str]):
 
     def check(self, name: str, function: Callable[..., object], *arguments: object) -> bool:
         """Run a check, and return whether it passed."""
+        # The check before this one may have left several copies of the model.
+        gc.collect()
+        memory.trim()
         try:
             function(*arguments)
         # The user's code, and a broken release, may raise anything.

@@ -2,3 +2,10 @@
 
 Keys, state, updates and readings are made up, and are thrown away. Nothing leaves the machine.
 """
+
+from __future__ import annotations
+
+from typing import Final
+
+NAME: Final = "trial"
+"""The name of the fleet and of its site."""

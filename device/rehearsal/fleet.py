@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.rehearsal.keys import NAME, ThrowawayKeys
+from fleetfed.device.rehearsal import NAME
 from fleetfed.device.rehearsal.session import MemorySession
 from fleetfed.device.rehearsal.watch import Watch, describe_error
 from fleetfed.device.storage.store import DeviceStore
@@ -22,6 +22,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.trust.store import import_tuf
 from fleetfed.shared.wire.blobs import Publishable, make_publishable, part_count, publishable_card
 from fleetfed.shared.wire.bulletin import TOPIC_OF, TOPICS, MessageCache
 from fleetfed.shared.wire.chunks import Assembler
@@ -77,6 +78,10 @@ class ScriptedFleet:
     """
 
     def __init__(self, config: DeviceConfig, store: DeviceStore, trainer: AnyTrainer, watch: Watch) -> None:
+        # Imported late, so that TUF loads without its optional libraries, as in a real device.
+        import_tuf()
+        from fleetfed.device.rehearsal.keys import ThrowawayKeys
+
         self._began = steady_ms()
         self.keys = ThrowawayKeys(store.task, _START)
         self.store = store

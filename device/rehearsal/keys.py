@@ -6,6 +6,7 @@ import itertools
 import os
 from typing import Any, Final
 
+from fleetfed.device.rehearsal import NAME
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
@@ -15,8 +16,6 @@ from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.trust import TrustBundle
 
-NAME: Final = "trial"
-"""The name of the fleet and of its site."""
 _POLICY: Final = b'modes = ["plain", "secure"]\nminimum_cohort = 2\n'
 
 

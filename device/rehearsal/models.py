@@ -12,20 +12,22 @@ import numpy as np
 
 from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.rehearsal.fleet import ScriptedFleet, Subject, scripted_fleet
-from fleetfed.device.rehearsal.rounds import MadeUpTrainer, made_up_delta
+from fleetfed.device.rehearsal.rounds import MadeUpTrainer
 from fleetfed.device.rehearsal.watch import JobFailedError
 from fleetfed.device.serving.current_model import CurrentModel
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.runtime import load_runtime
-from fleetfed.shared.patch.delta import make_patch
+from fleetfed.shared.patch.delta import assemble_patch
 from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.system import health
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Manifest, PatchRef, Release
 
-_STEP: Final = 1e-3
+_STEP: Final = 1e-4
+_MOST_VALUES: Final = 1024
+"""A larger tensor is patched with a sketch."""
 _RELEASE_SECONDS: Final = 300.0
 """A release runs the real model on up to a hundred examples."""
 _ANY_SCORE: Final = 100.0
@@ -38,19 +40,25 @@ def try_patching(subject: Subject) -> None:
     Raises:
         FleetFedError: A version is missing or wrong. A broken release may also raise anything else.
     """
-    base = subject.file.read_bytes()
-    # No moving variance may become negative.
-    made = make_patch(base, _STEP * np.abs(made_up_delta(subject.card)), subject.card.table, bits=8)
+    card = subject.card
+    tensors = []
+    for index, slot in enumerate(card.tensors):
+        # A moving variance must not become negative.
+        scale = np.float32(0 if index in card.statistics else _STEP)
+        values = np.arange(min(slot.size, _MOST_VALUES), dtype=np.int16) % 7 - 3
+        tensors.append((scale, values))
+    patch, target = assemble_patch(subject.file.read_bytes(), card.table, tensors)
     with scripted_fleet(subject, MadeUpTrainer()) as fleet:
-        manifest = _patch(fleet, fleet.install_first(subject), made.patch, made.file)
+        manifest = _patch(fleet, fleet.install_first(subject), patch, target)
         # The device would reuse a file that it still has, so the last version must be a third file.
-        target = bytearray(made.file)
-        offset = subject.card.table.tensors[0].offset
-        target[offset] ^= 1
-        _patch(fleet, manifest, make_file_patch(made.file, bytes(target)), bytes(target))
+        base = bytes(target)
+        target[card.table.tensors[0].offset] ^= 1
+        patch = make_file_patch(base, bytes(target))
+        del base
+        _patch(fleet, manifest, patch, target)
 
 
-def _patch(fleet: ScriptedFleet, before: Manifest, patch: bytes, target: bytes) -> Manifest:
+def _patch(fleet: ScriptedFleet, before: Manifest, patch: bytes, target: bytearray) -> Manifest:
     reference = PatchRef(
         base_version=before.version,
         base_sha256=before.sha256,

@@ -10,8 +10,9 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.device.modes.plan import mode_of
+from fleetfed.device.rehearsal import NAME
 from fleetfed.device.rehearsal.fleet import ScriptedFleet, Subject, scripted_fleet
-from fleetfed.device.rehearsal.keys import NAME
 from fleetfed.device.rehearsal.watch import JobFailedError
 from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
@@ -83,7 +84,7 @@ def try_masking(subject: Subject) -> None:
             plan_hash = _open_round(fleet, plan, gateway.public)
             header, body = fleet.accept_update()
             scheme = derive_scheme(plan, tuple(slot.size for slot in card.tensors))
-            if plan.secure is None:
+            if not mode_of(plan).secrecy.is_masked:
                 grid = scheme.grid
                 values, _ = decode_body(
                     body, dimension=grid.dimension, limit=grid.limit, meta_words=scheme.ring.meta.words
@@ -119,7 +120,7 @@ def _open_round(fleet: ScriptedFleet, plan: Plan, gateway_key: bytes) -> Digest:
     now = fleet.now()
     signed = fleet.keys.coordinator.sign(MessageKind.PLAN, plan, now=now, round=plan.round, lifetime=_ROUND_TIME)
     fleet.broadcast(signed)
-    if plan.secure is not None:
+    if mode_of(plan).secrecy.is_masked:
         cosign = Cosign(plan=signed.header.hash, seal_key=gateway_key)
         fleet.broadcast(
             fleet.keys.gateway.sign(MessageKind.COSIGN, cosign, now=now, round=plan.round, lifetime=_ROUND_TIME)

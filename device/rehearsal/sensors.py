@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.rehearsal.keys import NAME
+from fleetfed.device.rehearsal import NAME
 from fleetfed.device.rehearsal.plant import ScriptedPlant
 from fleetfed.device.rehearsal.watch import JobFailedError, Watch
 from fleetfed.device.sensors.messages import ResultState, iso_time

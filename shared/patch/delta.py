@@ -209,6 +209,19 @@ def make_patch(
     return PatchResult(patch=head + body, file=bytes(new), residual=wanted.astype(np.float32), target_sha256=target)
 
 
+def assemble_patch(
+    base: bytes, table: WeightTable, tensors: Sequence[tuple[np.float32, Values]]
+) -> tuple[bytes, bytearray]:
+    """Return the patch with this scale and these integers for each tensor, and the file that it makes.
+
+    Fewer integers than weights are a sketch. This needs a fraction of the memory of `make_patch`.
+    """
+    body = _encode(tensors)
+    seed = hashlib.sha256(base).digest()
+    new = _patched(base, table, memoryview(body), seed)
+    return _HEADER.pack(_MAGIC, len(tensors), seed, hashlib.sha256(new).digest()) + body, new
+
+
 def apply_patch(
     base: bytes | bytearray | memoryview,
     table: WeightTable,

@@ -41,6 +41,7 @@ SENSORS = """
 broker.host = "localhost"
 channels.flow = { topic = "plant/+/flow", unit = "l/min" }
 """
+SENSOR_JOBS = (Job.SENSORS, Job.RESULTS)
 GUIDE = (ROOT / "docs/how-to/packages.md").read_text()
 
 
@@ -173,6 +174,21 @@ def test_read_only_system_keeps_its_invitation_until_it_can_join_and_needs_one_d
 # --- Upgrades between rounds ------------------------------------------------------------------------------------------
 
 
+def assert_rejected(job: Job) -> None:
+    process = BOARD.process()
+    said = BOARD.shell(f"! FLEETFED_UPGRADE_TIMEOUT=15 dpkg -i {code(BROKEN[job])} 2>&1")
+    assert re.search(rf"the old one passes: (device )?(pumps/)?{job}", said), said
+    assert "stays on 1.0-" in said
+    assert BOARD.running_version() == "1.0"
+    # Only these two jobs need the real service.
+    assert job in (Job.BOOT, Job.CONNECTION) or BOARD.process() == process
+
+
+@pytest.mark.parametrize("job", [job for job in Job if job not in SENSOR_JOBS])
+def test_release_that_fails_one_job_is_rejected_while_no_round_is_open(job: Job) -> None:
+    assert_rejected(job)
+
+
 def test_lost_sensor_broker_is_named_and_stops_no_upgrade() -> None:
     HUB.shell("cat > /root/pumps.toml", stdin=PUMPS)
     HUB.shell("cd /root; fleetfed model build pumps.toml --out .; fleetfed keys policy allow-model pumps.tflite")
@@ -185,15 +201,9 @@ def test_lost_sensor_broker_is_named_and_stops_no_upgrade() -> None:
     assert BOARD.shell("readlink /opt/fleetfed/current") != before
 
 
-@pytest.mark.parametrize("job", list(Job))
-def test_release_that_fails_one_job_is_rejected_while_no_round_is_open(job: Job) -> None:
-    process = BOARD.process()
-    said = BOARD.shell(f"! FLEETFED_UPGRADE_TIMEOUT=15 dpkg -i {code(BROKEN[job])} 2>&1")
-    assert re.search(rf"the old one passes: (device )?(pumps/)?{job}", said), said
-    assert "stays on 1.0-" in said
-    assert BOARD.running_version() == "1.0"
-    # Only these two jobs need the real service.
-    assert job in (Job.BOOT, Job.CONNECTION) or BOARD.process() == process
+@pytest.mark.parametrize("job", SENSOR_JOBS)
+def test_release_that_fails_a_sensor_job_is_rejected_without_a_sensor_broker(job: Job) -> None:
+    assert_rejected(job)
 
 
 def test_old_release_trains_after_the_rejected_ones_and_without_its_sensor_broker() -> None:
