@@ -69,7 +69,9 @@ class Outcome:
     @property
     def failure(self) -> str:
         """Why `fleetfed join` fails. It accepts problems that can pass unattended, such as data that arrives later."""
-        return self.problem_of(Check.CONNECTION, *SELF_CONTAINED)
+        # A device rightly holds back a model that does not suit its data or its personal layers.
+        required = [check for check in SELF_CONTAINED if check is not Check.SERVING]
+        return self.problem_of(Check.CONNECTION, *required)
 
     @property
     def failed_job(self) -> str:
@@ -84,5 +86,7 @@ class Outcome:
     def warning(self) -> str:
         """What to tell the person at the machine, although it does not make `fleetfed join` fail."""
         causes = [self.problem_of(Check.SENSOR_BROKER), self.problem_of(Check.NOTICE)]
+        if problem := self.problem_of(Check.SERVING):
+            causes.append(f"its trial could not serve the latest model: {problem}")
         causes.append(self.problem_of(Check.DATA) or self.note)
         return "; ".join(filter(None, causes))

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from fleetfed.cli.join.outcome import SELF_CONTAINED, Check, Outcome
+from fleetfed.cli.join.outcome import REHEARSED, SELF_CONTAINED, Check, Outcome
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system import console
 
@@ -37,7 +37,9 @@ def upgrade(
     before = _problems(start_old(False))
     worse = {}
     for key, problem in _failed(try_new(), before).items():
-        if _is_self_contained(key) and before.get(key) == "":
+        # A rehearsal needs nothing from outside, so only the same failure of the old release excuses one.
+        is_unexcused = _check_of(key) in REHEARSED and key not in before
+        if is_unexcused or (_is_self_contained(key) and before.get(key) == ""):
             worse[key] = problem
     if worse:
         raise CommandFailedError(f"not switched, because {_describe(worse)}")
@@ -110,22 +112,30 @@ def _problems(outcomes: Outcomes) -> _Problems:
 
 
 def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
-    """Return the failed checks, and the trainings that the old release passed and the new one did not even try."""
+    """Return the failed checks, and the jobs that the old release passed and the new one did not even try."""
     found = _problems(outcomes)
     failed = {key: problem for key, problem in found.items() if problem}
     for (service, name), problem in before.items():
-        if problem or not name.endswith(Check.TRAINING) or (service, name) in found:
+        if problem or (service, name) in found:
             continue
-        data = service, name.removesuffix(Check.TRAINING) + Check.DATA
-        if found.get(data) == "":
+        check = _check_of((service, name))
+        task = name.removesuffix(check)
+        if check == Check.TRAINING and found.get((service, task + Check.DATA)) == "":
             failed[service, name] = "the data is usable, but this release finds no model that it can read"
+        elif check in REHEARSED and found.get((service, task + Check.RUNTIME)) == "":
+            failed[service, name] = "this release did not try it"
     return failed
 
 
-def _is_self_contained(key: tuple[str, str]) -> bool:
+def _check_of(key: tuple[str, str]) -> str:
+    """Return the name of a check without its task."""
     _, name = key
     _, _, check = name.rpartition("/")
-    return check in SELF_CONTAINED
+    return check
+
+
+def _is_self_contained(key: tuple[str, str]) -> bool:
+    return _check_of(key) in SELF_CONTAINED
 
 
 def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:

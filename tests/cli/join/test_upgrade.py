@@ -110,6 +110,25 @@ def test_a_release_that_fails_any_job_in_its_trial_is_never_started(job: Job) ->
     assert host.started == ["old"]
 
 
+@pytest.mark.parametrize(
+    ("old", "trial"),
+    [
+        pytest.param({"b/masking": ""}, {"b/runtime": ""}, id="skips the job"),
+        pytest.param({"trial": "timeout"}, {"b/masking": "all zeros"}, id="old release has no result"),
+    ],
+)
+def test_a_release_that_does_not_prove_a_job_is_never_started(old: Checks, trial: Checks) -> None:
+    with pytest.raises(CommandFailedError, match=r"not switched.*b/masking"):
+        Host([old], [GOOD]).upgrade(trial)
+
+
+def test_a_model_that_neither_release_can_serve_is_only_a_warning() -> None:
+    held_back = GOOD | {"serving": "not tuned"}
+    Host([held_back], [held_back]).upgrade(held_back)
+    assert not Outcome(held_back).failure
+    assert "not tuned" in Outcome(held_back).warning
+
+
 def test_a_trial_that_the_old_release_fails_too_stops_no_upgrade() -> None:
     host = Host([NO_TRAINING], [NO_TRAINING])
     host.upgrade(NO_TRAINING)
