@@ -23,7 +23,10 @@ from fleetfed.shared.version import VERSION
 _log = logging.getLogger(__name__)
 
 STABLE: Final = 60_000
-"""Milliseconds after which a new process is ready again, unless it trains. Rounds may not open without it."""
+"""Milliseconds after which a new process is ready again, unless it trains. Rounds may not open without it.
+
+Each further error in a row makes this four times as long, up to `FORGOTTEN`.
+"""
 FORGOTTEN: Final = 3_600_000
 """Milliseconds after which earlier crashes no longer count toward the next."""
 _ERRORS: Final = 2
@@ -56,6 +59,8 @@ class CrashRecord:
         with suppress(OSError):
             self._origin += f" {_BOOT_ID.read_text().strip()}"
         self._count, cause = self._read()
+        further_errors = self._count - _ERRORS if cause else 0
+        self._stable = min(STABLE * 4 ** max(further_errors, 0), FORGOTTEN)
         self.problem = ""
         if self._count >= (_ERRORS if cause else _KILLS):
             cause = cause or "it was killed, for example for lack of memory"
@@ -78,7 +83,7 @@ class CrashRecord:
         """Record that a task is not training, and whether an update of this run was accepted."""
         uptime = self._steady() - self._began
         with self._lock:
-            if has_contributed or uptime >= STABLE:
+            if has_contributed or uptime >= self._stable:
                 self._unstable.discard(task)
             if has_contributed or uptime >= FORGOTTEN:
                 self._unproven.discard(task)

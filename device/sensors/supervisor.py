@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,7 +30,9 @@ _FIRST_PAUSE: Final = 1.0
 _LONGEST_PAUSE: Final = 60.0
 _STOP_SECONDS: Final = 10.0
 STABLE_SECONDS = 60.0
-"""The time that a process must last until the crashes before it no longer count."""
+"""The time that a process must last after a crash until it is healthy. In a loop, it must also outlast the last one."""
+_FORGOTTEN_SECONDS: Final = 900.0
+"""The time after which earlier crashes no longer count. A process that hangs is ended well before that."""
 _LONGEST_LINE: Final = 1 << 16
 _LONGEST_CAUSE: Final = 300
 
@@ -122,7 +125,7 @@ class SensorProcess:
     @property
     def keeps_crashing(self) -> bool:
         """Whether a restart has not helped."""
-        return self._crashes > 1
+        return self._crashes > 1 and bool(self._last_crash)
 
     def start(self) -> None:
         """Start the process."""
@@ -155,8 +158,10 @@ class SensorProcess:
 
     def _keep_running(self) -> None:
         pause = _FIRST_PAUSE
+        to_outlast = 0.0
         while True:
-            recovery = threading.Timer(STABLE_SECONDS, self._on_stable)
+            began = time.monotonic()
+            recovery = threading.Timer(to_outlast + STABLE_SECONDS, self._on_stable)
             recovery.daemon = True
             recovery.start()
             status = None
@@ -171,6 +176,10 @@ class SensorProcess:
             # A service manager sends SIGTERM to all processes of the service: the device's own is about to arrive.
             if status in (0, -signal.SIGTERM) and self._closed.wait(_FIRST_PAUSE):
                 return
+            lasted = time.monotonic() - began
+            if lasted >= _FORGOTTEN_SECONDS:
+                self._crashes = 0
+            to_outlast = lasted if self._crashes else 0.0
             pause = min(2 * pause, _LONGEST_PAUSE) if self._crashes else _FIRST_PAUSE
             self._crashes += 1
             self._last_crash = f"the sensor process {outcome}"
@@ -180,8 +189,7 @@ class SensorProcess:
             _log.error("%s. It is restarted", self._last_crash)
 
     def _on_stable(self) -> None:
-        if self._crashes:
-            self._crashes = 0
+        if self._last_crash:
             self._last_crash = ""
             self._on_event(self.health)
 

@@ -57,3 +57,16 @@ def test_loop_ends_once_every_task_has_lasted_and_is_forgotten_later(
     record.on_idle("b", has_contributed=False)
     assert not record.problem
     assert bool(CrashRecord(tmp_path, [""]).problem) == loops_again
+
+
+def test_device_that_crashes_in_every_round_is_not_ready_in_between(tmp_path: Path) -> None:
+    for _ in range(3):
+        fail_twice(tmp_path, KeyError("oops"))
+    now = 0
+    record = CrashRecord(tmp_path, [""], lambda: now)
+    now = FORGOTTEN - 1
+    record.on_idle("", has_contributed=False)
+    assert record.problem
+    now = FORGOTTEN
+    record.on_idle("", has_contributed=False)
+    assert not record.problem
