@@ -106,7 +106,7 @@ class DeviceRuntime:
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
         shared: What this task shares with the device's other tasks; None if it is the only one.
-        open_session: Creates the session. A trial passes one without a network.
+        open_session: Replaces `DeviceSession`. A trial passes one without a network.
 
     Raises:
         ConfigError: the TLS files do not work.
@@ -123,7 +123,7 @@ class DeviceRuntime:
         clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
         shared: SharedByTasks | None = None,
-        open_session: Callable[..., DeviceSession] = DeviceSession,
+        open_session: Callable[..., DeviceSession] | None = None,
     ) -> None:
         certificate = identity.certificate
         self._config = config
@@ -146,7 +146,7 @@ class DeviceRuntime:
             redact=lambda each: redact(each, self._disclosure.allowed),
             unknown=self._receiver.unknown,
         )
-        self._session = self._make_session(open_session)
+        self._session = self._make_session(open_session or DeviceSession)
         self._bulletin = BulletinReader(self._session, self._topics, store.messages())
         self._sender = Sender(self._session, self._topics, self._id)
         self._announcer = Announcer(self._presence, self._sender)
