@@ -433,17 +433,19 @@ def _healthy(path: Path) -> int:
 
 def _status_lines(status: dict[str, Any]) -> list[str]:
     from fleetfed.device.reporting.status import privacy_line
+    from fleetfed.shared.system import health
 
     if "wire" not in status:
         # The device has never been able to open its state directory.
         return [f"problem    {status['not_ready_reason']}"]
     wire = status["wire"]
+    problems = [health.find_death(status), status.get("not_ready_reason"), status.get("not_ready")]
     model = f"version {status['model_version']}, {status['model_sha256'][:12]}" if status["model_version"] else "none"
     lines = [
         f"device     {status['id']} ({status['software']}, pid {status['pid']})",
         f"state      {status['state']}",
         *([f"paused     {status['paused']}"] if status.get("paused") else []),
-        *(f"problem    {text}" for text in dict.fromkeys(map(status.get, ("not_ready_reason", "not_ready"))) if text),
+        *(f"problem    {text}" for text in dict.fromkeys(problems) if text),
         f"model      {model}",
         *_release(status.get("release", {})),
         f"traffic    {wire['sent']} bytes sent, {wire['received']} received",

@@ -202,6 +202,7 @@ class StatusFile:
             "id": self._device,
             "role": "device",
             "pid": os.getpid(),
+            "pid_namespace": health.pid_namespace(),
             "software": self._software,
             "updated": now,
             **facts,

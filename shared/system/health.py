@@ -41,7 +41,33 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
     # A clock that was set back does not make a service unhealthy.
     if age > old:
         return f"the status is {age:.0f} s old, but the limit is {old:.0f} s: the service is not running or is stuck"
-    return str(not_ready_reason)
+    return str(not_ready_reason) or find_death(status)
+
+
+def pid_namespace() -> str:
+    """Return the name of this process's PID namespace; empty if the system has none."""
+    try:
+        return os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return ""
+
+
+def find_death(status: Mapping[str, Any]) -> str:
+    """Return a line if the status's process has ended without saying so. A device's status stays fresh for long."""
+    if status.get("state") == "stopped":
+        return ""
+    pid = status.get("pid")
+    # The number means nothing in another container.
+    if not isinstance(pid, int) or status.get("pid_namespace") != pid_namespace():
+        return ""
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, OverflowError):
+        return f"it is not running: process {pid} has ended. See its log"
+    except PermissionError:
+        # The process runs under another account.
+        pass
+    return ""
 
 
 def touch(path: Path) -> None:

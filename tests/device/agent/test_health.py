@@ -18,6 +18,7 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.trial import run_trial
 from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.system.health import find_death
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Training
 from tests.device.command import run
 
@@ -189,3 +190,17 @@ def test_device_that_crashed_twice_is_not_ready_until_an_update_is_accepted(
     site.next_plan()
     wait_for_presence(site, MemberState.READY)
     site.wait_status(lambda s: not s["not_ready_reason"])
+
+
+def test_killed_device_is_unhealthy_at_once_unless_its_pid_is_from_another_container(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    process = site.process()
+    site.wait_status(lambda s: not s["not_ready_reason"])
+    assert health(site) == 0
+    process.kill()
+    process.wait()
+    run("status", "--config", site.directory / "device.toml")
+    assert "it is not running" in capsys.readouterr().out
+    assert health(site) == 1
+    assert not find_death({"pid": process.pid, "pid_namespace": "another"})
