@@ -115,7 +115,10 @@ def require_masks(
         raise ConfigError("cannot count the fleet's devices without its operator.toml. Specify it with --config")
     _require_devices(operator, minimum_cohort)
     wanted = dataclasses.replace(before, modes=(Mode.SECURE,), minimum_cohort=minimum_cohort)
-    return _sign(keyring, owners, wanted, keys, operator, as_json, must_publish=True)
+    code = _sign(keyring, owners, wanted, keys, operator, as_json, must_publish=True)
+    if not code and not as_json:
+        print(f"From the next round, updates are masked, and each sum has at least {minimum_cohort} devices.")
+    return code
 
 
 def _require_devices(operator: Path, cohort: int) -> None:
@@ -128,7 +131,7 @@ def _require_devices(operator: Path, cohort: int) -> None:
     if problems:
         raise CommandFailedError(
             f"masks need {cohort} available devices per site, but {', and '.join(problems)}. Nothing has changed. "
-            "See `fleetfed fleet devices`, and add devices with `fleetfed invite device`"
+            "See `fleetfed fleet devices`. Add devices with `fleetfed invite device`, or lower --minimum-cohort"
         )
 
 

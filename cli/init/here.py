@@ -132,7 +132,7 @@ class LocalSetup:
                 click.echo(line, err=True)
         self._printed.update(done.stderr.splitlines())
         if done.returncode:
-            click.echo("The fleet is not complete. Fix the cause, and repeat this command.", err=True)
+            click.echo("The setup did not finish. Fix the cause, and repeat this command.", err=True)
             raise click.exceptions.Exit(max(done.returncode, exits.FAILED))
 
 

@@ -51,8 +51,9 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
         keyring = _create(fleet, keys, inputs)
     elif changed := _changed_options(fleet, keyring, inputs):
         raise ConfigError(
-            f"{keys} has the fleet {keyring.fleet}, which differs in {' and '.join(changed)}. Repeat the first "
-            'command, or see "Start again" in docs/how-to/one-machine.md'
+            f"{keys} has the fleet {keyring.fleet}, which differs in {' and '.join(changed)}. Use the options that it "
+            "has now. To change a running fleet, use `sudo fleetfed join` or `fleetfed keys policy`. To replace it, "
+            'see "Start again" in docs/how-to/one-machine.md'
         )
     if not operator_file.exists():
         write_operator_file(keyring, operator_file)
@@ -109,8 +110,8 @@ def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]
         "--broker": broker is not None and other_broker == ("" if broker.id else broker.host),
         "--broker-port": broker is not None and broker.port == broker_port,
         "--site": not fleet.site or fleet.site in sites,
-        "--minimum-cohort or --allow-plain": (policy.minimum_cohort, Mode.PLAIN in policy.modes)
-        == (cohort, allows_plain),
+        f"--minimum-cohort (it has {policy.minimum_cohort})": policy.minimum_cohort == cohort,
+        "--allow-plain": policy.minimum_cohort != cohort or allows_plain == (Mode.PLAIN in policy.modes),
         "--passphrase": not fleet.key_settings["passphrase"] or keyring.signing_key.is_encrypted,
     }
     return [option for option, is_same in matches.items() if not is_same]
