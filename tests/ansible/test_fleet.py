@@ -262,6 +262,7 @@ def test_after_a_reboot_members_rejoin_and_copies_of_an_image_join(bed: Bed) -> 
     bed.power("restart", *HOSTS)
     for host in (FIRST, CLOUD):
         bed.wait(host, "test ! -e /var/lib/fleetfed/config/device.invitation")
+    bed.wait(CLOUD, "systemctl is-active fleetfed-coordinator")
     assert_trains(bed, 3)
 
 
