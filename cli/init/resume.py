@@ -18,7 +18,6 @@ from fleetfed.shared.node.hub_client import hub_url
 from fleetfed.shared.system import layout
 from fleetfed.shared.system.files import DISK
 from fleetfed.shared.wire.blobs import publishable_card
-from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 
@@ -111,7 +110,7 @@ def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]
         "--broker-port": broker is not None and broker.port == broker_port,
         "--site": not fleet.site or fleet.site in sites,
         f"--minimum-cohort (it has {policy.minimum_cohort})": policy.minimum_cohort == cohort,
-        "--allow-plain": policy.minimum_cohort != cohort or allows_plain == (Mode.PLAIN in policy.modes),
+        "--allow-plain": policy.minimum_cohort != cohort or allows_plain == policy.allows_plain,
         "--passphrase": not fleet.key_settings["passphrase"] or keyring.signing_key.is_encrypted,
     }
     return [option for option, is_same in matches.items() if not is_same]

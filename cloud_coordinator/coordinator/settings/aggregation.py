@@ -116,7 +116,7 @@ class PlainConfig(_Aggregation):
 
     def raised_to(self, policy: Policy) -> AggregationConfig:
         """Return these settings if the policy allows plain rounds, or else secure ones with its minimum cohort."""
-        if Mode.PLAIN in policy.modes:
+        if policy.allows_plain:
             return self
         return SecureConfig(weight_cap=self.weight_cap, robust=self.robust, minimum_cohort=2).raised_to(policy)
 
