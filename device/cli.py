@@ -308,7 +308,7 @@ def _check(options: argparse.Namespace) -> int:
 def _print_trial(config: DeviceConfig, only: str | None) -> int:
     from fleetfed.device.trial import run_trial
 
-    # The rehearsed device must not speak for the unit that runs this command.
+    # The device of a dry run must not speak for the unit that runs this command.
     os.environ.pop("NOTIFY_SOCKET", None)
     # What the user's code and the runtimes print must not mix with the JSON.
     with open(os.dup(1), "w") as output:

@@ -22,11 +22,11 @@ from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.purposes.jobs import EvaluationJob
-from fleetfed.device.rehearsal.fleet import Subject
-from fleetfed.device.rehearsal.models import try_patching, try_serving
-from fleetfed.device.rehearsal.rounds import MadeUpTrainer, plain_plan, try_masking
-from fleetfed.device.rehearsal.sensors import SensorRehearsal
-from fleetfed.device.rehearsal.watch import describe_error
+from fleetfed.device.dry_run.fleet import Subject
+from fleetfed.device.dry_run.models import try_patching, try_serving
+from fleetfed.device.dry_run.rounds import MadeUpTrainer, plain_plan, try_masking
+from fleetfed.device.dry_run.sensors import SensorDryRun
+from fleetfed.device.dry_run.watch import describe_error
 from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.storage.store import peek_latest_model
 from fleetfed.device.training.factory import make_trainer
@@ -144,9 +144,9 @@ def _try_training(trainer: AnyTrainer, subject: Subject) -> None:
 
 def _try_sensors(found: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
     assert config.data.sensors is not None
-    rehearsal = SensorRehearsal(config.data.sensors, subject.card if subject else None, config.state)
-    if found.check(Job.SENSORS, rehearsal.try_reading):
-        found.check(Job.RESULTS, rehearsal.try_results, subject.file if subject else None)
+    dry_run = SensorDryRun(config.data.sensors, subject.card if subject else None, config.state)
+    if found.check(Job.SENSORS, dry_run.try_reading):
+        found.check(Job.RESULTS, dry_run.try_results, subject.file if subject else None)
 
 
 def _is_caused_by_data(error: BaseException) -> bool:

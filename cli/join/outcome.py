@@ -33,7 +33,7 @@ class Check(StrEnum):
     RESULTS = Job.RESULTS
 
 
-REHEARSED: Final = {
+DRY_RUNS: Final = {
     Check.MASKING: "mask and sign an update",
     Check.PATCHING: "apply a patch",
     Check.SERVING: "serve a release",
@@ -41,7 +41,7 @@ REHEARSED: Final = {
     Check.RESULTS: "publish results",
 }
 """The jobs that a trial runs against a scripted fleet and scripted sensors, as messages name them."""
-SELF_CONTAINED: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *REHEARSED)
+SELF_CONTAINED: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *DRY_RUNS)
 """The checks that neither an outage nor missing data can fail."""
 
 
@@ -77,7 +77,7 @@ class Outcome:
     def failed_job(self) -> str:
         """The job that a failed trial could not do, and why."""
         if not self.problem_of(Check.TRIAL, Check.RUNTIME, Check.TRAINING):
-            for check, job in REHEARSED.items():
+            for check, job in DRY_RUNS.items():
                 if problem := self.problem_of(check):
                     return f"cannot {job}: {problem}"
         return f"cannot train: {self.failure}"

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli.join import systemd
-from fleetfed.cli.join.outcome import REHEARSED, Check, Outcome
+from fleetfed.cli.join.outcome import DRY_RUNS, Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
@@ -24,7 +24,7 @@ SECONDS: Final = 600
 """Time limit of a trial. Most of it is for reading a large data set on a slow board."""
 _MAX_OUTPUT: Final = 1 << 16
 _INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
-_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING, *REHEARSED)
+_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING, *DRY_RUNS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from fleetfed.cli.join.outcome import REHEARSED, SELF_CONTAINED, Check, Outcome
+from fleetfed.cli.join.outcome import DRY_RUNS, SELF_CONTAINED, Check, Outcome
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system import console
 
@@ -37,8 +37,8 @@ def upgrade(
     before = _problems(start_old(False))
     worse = {}
     for key, problem in _failed(try_new(), before).items():
-        # A rehearsal needs nothing from outside, so only the same failure of the old release excuses one.
-        is_unexcused = _check_of(key) in REHEARSED and key not in before
+        # A dry run needs nothing from outside, so only the same failure of the old release excuses one.
+        is_unexcused = _check_of(key) in DRY_RUNS and key not in before
         if is_unexcused or (_is_self_contained(key) and before.get(key) == ""):
             worse[key] = problem
     if worse:
@@ -122,7 +122,7 @@ def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
         task = name.removesuffix(check)
         if check == Check.TRAINING and found.get((service, task + Check.DATA)) == "":
             failed[service, name] = "the data is usable, but this release finds no model that it can read"
-        elif check in REHEARSED and found.get((service, task + Check.RUNTIME)) == "":
+        elif check in DRY_RUNS and found.get((service, task + Check.RUNTIME)) == "":
             failed[service, name] = "this release did not try it"
     return failed
 

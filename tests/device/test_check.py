@@ -16,7 +16,7 @@ from fleetfed.models import zoo
 from fleetfed.shared.system.files import lock_directory
 from tests.device.command import install_model, run
 
-REHEARSED = {"serving": "", "masking": "", "patching": ""}
+DRY_RUNS = {"serving": "", "masking": "", "patching": ""}
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,7 @@ def test_trial_reports_only_the_checks_that_could_run(
     assert trial(directory, capfd) == {"runtime": "", "data": ""}
     assert not (directory / "state").exists()
     install_model(directory)
-    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "", **REHEARSED}
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "", **DRY_RUNS}
     (directory / "data.npz").unlink()
     assert "data.npz: No such file" in trial(directory, capfd)["data"]
     hidden = {"ai_edge_litert.interpreter": None, "tflite_runtime.interpreter": None}
@@ -97,7 +97,7 @@ def test_trial_reports_the_error_of_a_trainer_that_also_prints(
     )
     settings = directory / "device.toml"
     settings.write_text('trainer = "noisy_trainer:Trainer"\n' + settings.read_text())
-    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "KeyError: 'oops'", **REHEARSED}
+    assert trial(directory, capfd) == {"runtime": "", "data": "", "training": "KeyError: 'oops'", **DRY_RUNS}
 
 
 @pytest.mark.skipif(bool(os.geteuid()), reason="needs root")

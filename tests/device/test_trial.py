@@ -13,10 +13,10 @@ from fleetfed_testing.faults import BROKEN, plant_fault
 from fleetfed_testing.small_models import small_model
 
 from fleetfed.device import config
-from fleetfed.device.rehearsal.fleet import Subject
-from fleetfed.device.rehearsal.models import try_patching, try_serving
-from fleetfed.device.rehearsal.rounds import MadeUpTrainer, try_masking
-from fleetfed.device.rehearsal.sensors import SensorRehearsal
+from fleetfed.device.dry_run.fleet import Subject
+from fleetfed.device.dry_run.models import try_patching, try_serving
+from fleetfed.device.dry_run.rounds import MadeUpTrainer, try_masking
+from fleetfed.device.dry_run.sensors import SensorDryRun
 from fleetfed.device.trial import run_trial
 from fleetfed.models import zoo
 from fleetfed.shared.data.sensor_config import SensorConfig
@@ -72,7 +72,7 @@ def test_trial_of_a_paused_private_device_passes_and_runs_no_hook_and_changes_no
     assert files_in(directory) == before
 
 
-def test_rehearsals_pass_for_a_tiny_model_without_a_graph(subject: Subject) -> None:
+def test_dry_runs_pass_for_a_tiny_model_without_a_graph(subject: Subject) -> None:
     data, card = small_model(1, sizes=(1, 1))
     subject.file.write_bytes(data)
     tiny = replace(subject, card=card)
@@ -120,7 +120,7 @@ def test_fault_in_the_training_process_fails_only_its_job(
         ("serving", "device.serving.current_model.make_interpreter"),
     ],
 )
-def test_rehearsal_names_an_error_anywhere_in_its_job(
+def test_dry_run_names_an_error_anywhere_in_its_job(
     subject: Subject, monkeypatch: pytest.MonkeyPatch, job: str, target: str
 ) -> None:
     jobs = {
@@ -142,7 +142,7 @@ def test_rehearsal_names_an_error_anywhere_in_its_job(
         ("device.storage.store.DeviceStore.debit", "privacy ledger"),
     ],
 )
-def test_rehearsal_finds_a_protection_that_silently_does_nothing(
+def test_dry_run_finds_a_protection_that_silently_does_nothing(
     subject: Subject, monkeypatch: pytest.MonkeyPatch, target: str, says: str
 ) -> None:
     monkeypatch.setattr(f"fleetfed.{target}", lambda *_, **__: 0)
@@ -174,24 +174,24 @@ def test_sensor_jobs_pass_without_readings_and_without_the_owners_broker(tmp_pat
         ("shared.data.readings.store", "ReadingStore.write = lambda *_: None", "stored 0 of"),
     ],
 )
-def test_rehearsal_fails_if_readings_are_not_stored(
+def test_dry_run_fails_if_readings_are_not_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, line: str, says: str
 ) -> None:
     plant_fault(tmp_path, monkeypatch, module, line)
     with pytest.raises(FleetFedError, match=says):
-        SensorRehearsal(SensorConfig(), None, tmp_path).try_reading()
+        SensorDryRun(SensorConfig(), None, tmp_path).try_reading()
 
 
 @pytest.mark.parametrize(
     ("line", "says"),
     [(f"Monitor._begin_alarm = {BROKEN}", "broken on purpose"), ("Monitor._threshold = lambda *_: 1e30", "no alarm")],
 )
-def test_rehearsal_fails_if_a_fault_raises_no_alarm(
+def test_dry_run_fails_if_a_fault_raises_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, says: str
 ) -> None:
     plant_fault(tmp_path, monkeypatch, "device.sensors.monitor", line)
     (tmp_path / "model.tflite").write_bytes(pumps.model().data)
-    rehearsal = SensorRehearsal(SensorConfig(), pumps.model().card, tmp_path)
-    rehearsal.try_reading()
+    dry_run = SensorDryRun(SensorConfig(), pumps.model().card, tmp_path)
+    dry_run.try_reading()
     with pytest.raises(FleetFedError, match=says):
-        rehearsal.try_results(tmp_path / "model.tflite")
+        dry_run.try_results(tmp_path / "model.tflite")

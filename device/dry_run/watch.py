@@ -1,4 +1,4 @@
-"""Wait for a step of a rehearsal, and end the wait as soon as the device reports a failure."""
+"""Wait for a step of a dry run, and end the wait as soon as the device reports a failure."""
 
 from __future__ import annotations
 

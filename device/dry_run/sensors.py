@@ -1,4 +1,4 @@
-"""Rehearse the real sensor process on the made-up readings of one machine, which end with a fault."""
+"""Try the real sensor process on the made-up readings of one machine, which end with a fault."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.rehearsal import NAME
-from fleetfed.device.rehearsal.plant import ScriptedPlant
-from fleetfed.device.rehearsal.watch import JobFailedError, Watch
+from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run.plant import ScriptedPlant
+from fleetfed.device.dry_run.watch import JobFailedError, Watch
 from fleetfed.device.sensors.messages import ResultState, iso_time
 from fleetfed.device.sensors.supervisor import SensorProcess, Setup
 from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
@@ -38,7 +38,7 @@ _ANY_CHANNEL: Final = Channel(name="value", range=(0.0, 1.0), max_gap=_PERIOD)
 _ROWS_PER_MESSAGE: Final = 20
 
 
-class SensorRehearsal:
+class SensorDryRun:
     """Runs the sensor process twice: `try_reading`, and then `try_results`.
 
     Both raise `FleetFedError` if the process fails. A broken release may also raise anything else.

@@ -1,4 +1,4 @@
-"""Rehearse a round in each mode. The device's policy does not matter, because it can change without an upgrade."""
+"""Try a round in each mode. The device's policy does not matter, because it can change without an upgrade."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.modes.plan import mode_of
-from fleetfed.device.rehearsal import NAME
-from fleetfed.device.rehearsal.fleet import ScriptedFleet, Subject, scripted_fleet
-from fleetfed.device.rehearsal.watch import JobFailedError
+from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run.fleet import ScriptedFleet, Subject, scripted_fleet
+from fleetfed.device.dry_run.watch import JobFailedError
 from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values
@@ -45,7 +45,7 @@ def made_up_delta(card: ModelCard) -> Floats:
 
 
 class MadeUpTrainer:
-    """A trainer that needs no data. So a rehearsal also works without any, and its updates reveal none."""
+    """A trainer that needs no data. So a dry run also works without any, and its updates reveal none."""
 
     def prepare(self, card: ModelCard) -> str:
         """Describe the data, as `Trainer.prepare` specifies."""

@@ -6,7 +6,7 @@ import itertools
 import os
 from typing import Any, Final
 
-from fleetfed.device.rehearsal import NAME
+from fleetfed.device.dry_run import NAME
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Certificate, Role, issue

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.rehearsal import NAME
-from fleetfed.device.rehearsal.session import MemorySession
-from fleetfed.device.rehearsal.watch import Watch, describe_error
+from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run.session import MemorySession
+from fleetfed.device.dry_run.watch import Watch, describe_error
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.shared.clock import steady_ms
@@ -38,7 +38,7 @@ _STOP_SECONDS: Final = 20.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subject:
-    """What a rehearsal takes from the real device: a task's name, its settings, and its latest model."""
+    """What a dry run takes from the real device: a task's name, its settings, and its latest model."""
 
     task: str
     config: DeviceConfig
@@ -80,7 +80,7 @@ class ScriptedFleet:
     def __init__(self, config: DeviceConfig, store: DeviceStore, trainer: AnyTrainer, watch: Watch) -> None:
         # Imported late, so that TUF loads without its optional libraries, as in a real device.
         import_tuf()
-        from fleetfed.device.rehearsal.keys import ThrowawayKeys
+        from fleetfed.device.dry_run.keys import ThrowawayKeys
 
         self._began = steady_ms()
         self.keys = ThrowawayKeys(store.task, _START)

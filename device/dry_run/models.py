@@ -1,4 +1,4 @@
-"""Rehearse how a model reaches the device, and then its applications."""
+"""Try how a model reaches the device, and then its applications."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import ReleaseConfig
-from fleetfed.device.rehearsal.fleet import ScriptedFleet, Subject, scripted_fleet
-from fleetfed.device.rehearsal.rounds import MadeUpTrainer
-from fleetfed.device.rehearsal.watch import JobFailedError
+from fleetfed.device.dry_run.fleet import ScriptedFleet, Subject, scripted_fleet
+from fleetfed.device.dry_run.rounds import MadeUpTrainer
+from fleetfed.device.dry_run.watch import JobFailedError
 from fleetfed.device.serving.current_model import CurrentModel
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.shared.errors import ConfigError
