@@ -76,7 +76,7 @@ class _Facts(TypedDict, total=False):
     "--into",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
     metavar="ORIGINAL",
-    help="Export a copy of the ordinary .tflite that the model was imported from, with the trained weights.",
+    help="Fail unless the result is this ordinary .tflite with the trained weights.",
 )
 @click.option("--trainable", is_flag=True, help="Export the fleet's exact trainable file and its card.")
 @control_options
@@ -103,8 +103,8 @@ def export(
     same directory.
 
     The result is a small inference-only .tflite file. It works with XNNPACK and other delegates, the Coral compiler and
-    TFLite Micro. With --into, the result has the original file's operators and input and output scales, so
-    applications and firmware need no change.
+    TFLite Micro. For an imported model, it is the file that devices release: the original with the trained weights.
+    Applications and firmware then need no change.
     """
     from fleetfed.shared.model.card import ModelCard
 
@@ -122,12 +122,15 @@ def export(
         raise click.UsageError(f"with --keras, --out must end in .keras (got {out.name})")
     trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
     out.parent.mkdir(parents=True, exist_ok=True)
-    if into is None:
-        written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
-    else:
+    card = ModelCard.decode(encoded)
+    if into or (card.origin and not (int8 or source or trainable or after)):
         written = _write_into(into, trained, encoded, out, data)
+    else:
+        written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
+    if trainable and card.rehearsal:
+        written["warning"] = "This is the fleet's exact file, so it holds the rehearsal examples."
     facts = {"file": out, **facts, **written}
-    if ModelCard.decode(encoded).scales_on_device:
+    if card.scales_on_device:
         facts["input"] = "standardized values, (x - mean) / std. Each device has its mean and std in release/model.json"
     if as_json:
         output.print_json(facts)
@@ -163,17 +166,20 @@ async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) 
     return got.data, got.card, facts
 
 
-def _write_into(path: Path, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _Facts:
+def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _Facts:
     """Write the original file with the trained weights; return the facts to print."""
     from fleetfed.models import tflite_source
     from fleetfed.models.export.compare import Comparison
-    from fleetfed.models.importer.write_back import predict, write_back
+    from fleetfed.models.importer.original import predict
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.model.interpreter import Model
+    from fleetfed.shared.model.write_back import original_of, write_back
     from fleetfed.shared.system.files import write_atomic
 
-    card, original = ModelCard.decode(encoded), tflite_source.read(path)
-    written = write_back(original, trained, card)
+    card = ModelCard.decode(encoded)
+    if path is not None:
+        tflite_source.check_original(path, trained, card)
+    original, written = original_of(trained, card), write_back(trained, card)
     facts: _Facts = {"bytes": len(written.data)}
     if written.warning:
         facts["warning"] = written.warning
@@ -181,9 +187,9 @@ def _write_into(path: Path, trained: bytes, encoded: bytes, out: Path, data: Pat
         comparison = Comparison(data, card)
         with Model(trained, card) as model:
             rows = (
-                ("original", original, predict(original, trained, card, comparison.x)),
+                ("original", original, predict(original, card, comparison.x)),
                 ("trained", trained, model.infer(comparison.x)),
-                ("written back", written.data, predict(written.data, trained, card, comparison.x)),
+                ("written back", written.data, predict(written.data, card, comparison.x)),
             )
         facts["compared"] = []
         for name, file, outputs in rows:

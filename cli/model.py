@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +14,7 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
-from fleetfed.cli.model_files import imported
+from fleetfed.cli.model_files import describing_options, imported, low_score_option
 from fleetfed.cli.options import combined
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
@@ -22,13 +23,14 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system import console, extras
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.metric import AGREEMENT, Score
 
 if TYPE_CHECKING:
     from fleetfed.models.builder import BuiltModel, Findings
+    from fleetfed.sdk.preview import Preview
 
 _PUBLISH_TIMEOUT = 120.0
-_IMPORT_OPTIONS: Final = ("examples", "last_layers", "classes", "add_classes", "outputs")
+_IMPORT_OPTIONS: Final = ("examples", "rehearse", "last_layers", "classes", "add_classes", "outputs")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
@@ -72,6 +74,12 @@ _import_options = combined(
         help="For a .tflite: about 64 inputs like its original training data. They restore batch normalization.",
     ),
     click.option(
+        "--rehearse",
+        is_flag=True,
+        help="For a .tflite: let devices also train on --examples, so that the model keeps classes that they do not "
+        "see. Everyone who gets the trainable file can read those examples.",
+    ),
+    click.option(
         "--last-layers",
         type=click.IntRange(1),
         metavar="N",
@@ -105,16 +113,16 @@ def _shape(_context: click.Context, _option: click.Parameter, text: str | None) 
 def _read_targets(data: Path | None, targets: Path | None) -> object:
     import numpy as np
 
+    from fleetfed.sdk.data.datasets import first_source
     from fleetfed.shared.data import dataset
-    from fleetfed.shared.data.config import DataConfig
 
-    return dataset.read_targets(DataConfig(path=data)) if data else np.load(targets) if targets else None
+    return dataset.read_targets(first_source(data)) if data else np.load(targets) if targets else None
 
 
 @model.command(
     epilog=output.example(
         "fleetfed model build cnn.keras --out models",
-        "fleetfed model build deployed.tflite --examples samples.npz --out models",
+        "fleetfed model build deployed.tflite --examples samples --rehearse --out models",
         "fleetfed model build deployed.tflite --classes 3 --last-layers 1 --out models",
         "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
@@ -136,7 +144,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     default="",
     help="Name of the model and its files.  [default: the Keras model's name, or the name of SOURCE]",
 )
-@click.option("--class-name", "class_names", multiple=True, help="Name of a class. Repeat for each class, in order.")
+@describing_options
 @source_options
 @_target_options
 @_import_options
@@ -146,12 +154,6 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     help="Data type of frozen weights. Smaller types shrink the first download.  [default: float32]",
 )
 @click.option("--clip", is_flag=True, help="Build in support for gradient clipping (training.clip_norm).")
-@click.option(
-    "--input-range",
-    type=(float, float),
-    metavar="LOW HIGH",
-    help="Expected range of the inputs. Devices use it to reject wrongly scaled data.",
-)
 @click.option(
     "--columns",
     default="",
@@ -182,7 +184,7 @@ def build(
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
     from fleetfed.models import tflite_source, zoo
-    from fleetfed.models.builder.assembly import ON_DEVICE, scaled_on_device, scaling_advice
+    from fleetfed.models.builder.assembly import ON_DEVICE, ORIGIN_DROPPED, scaled_on_device, scaling_advice
     from fleetfed.models.sensors import description
 
     def tell(line: str) -> None:
@@ -214,6 +216,8 @@ def build(
         tell(f"Building {source}; TensorFlow takes a while to start …")
         built = builder.build_from_source(source, y=_read_targets(data, targets), tell=tell, **given)
     if is_on_device:
+        if built.card.origin is not None:
+            tell(f"Note: {ORIGIN_DROPPED}")
         built = scaled_on_device(built)
     advice = scaling_advice(built.card)
     if advice:
@@ -251,7 +255,7 @@ def _build_description(source: str, given: dict[str, Any], seed: int = 0) -> Bui
 
 
 def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
-    """Raise `ConfigError` if the result would replace the file that `model export --into` needs later."""
+    """Raise `ConfigError` if the result would replace the file that is imported."""
     target = out / f"{built.card.name}.tflite"
     if target.exists() and target.samefile(source) and source.read_bytes() != built.data:
         raise ConfigError(f"the result would overwrite {source}. Choose a different --out or --name")
@@ -263,7 +267,7 @@ def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
     reject_other_formats(source)
     if given.keys() & _IMPORT_OPTIONS:
         raise click.UsageError(
-            "--examples, --last-layers, --classes, --add-classes and --output apply only to a .tflite file"
+            "--examples, --rehearse, --last-layers, --classes, --add-classes and --output apply only to a .tflite file"
         )
     extras.require("model", "tensorflow", purpose=purpose)
 
@@ -271,25 +275,33 @@ def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
 @model.command(
     epilog=output.example(
         "fleetfed model check cnn.keras",
-        "fleetfed model check deployed.tflite",
+        "fleetfed model check deployed.tflite --data pictures",
         "fleetfed model check mymodel.py:net --loss mse",
     )
 )
 @click.argument("source")
+@describing_options
 @source_options
 @_target_options
 @_import_options
+@low_score_option
 @output.json_option
-def check(source: str, data: Path | None, targets: Path | None, as_json: bool, **options: Any) -> int:
+def check(
+    source: str, data: Path | None, targets: Path | None, allow_low_score: bool, as_json: bool, **options: Any
+) -> int:
     """Check whether a model can be built, and list what devices do differently.
 
     SOURCE is a Keras model or an ordinary .tflite file, as in `fleetfed model build`. The check takes seconds, and
-    writes nothing. The exit code is 2 if the model cannot be built.
+    writes nothing. With --data, it also shows what the model sees of that data, and a trained classifier's score. A
+    Keras model for pictures is built for that. The exit code is 2 if the model cannot be built, or scores near chance.
     """
     given = {name: value for name, value in options.items() if value}
-    found = _diagnose(source, given, _read_targets(data, targets))
+    found, built = _diagnose(source, given, _read_targets(data, targets), has_data=data is not None)
+    seen = _preview(found, built, data)
     if as_json:
-        output.print_json({"problems": found.problems, "notes": found.notes, **found.facts})
+        seen.check(allow_low_score=allow_low_score)
+        shown = {"preview": seen.lines, "warnings": seen.warnings, "accuracy": seen.accuracy}
+        output.print_json({"problems": found.problems, "notes": found.notes, **found.facts, **shown})
     elif found.problems:
         click.echo(f"{source} cannot be built:")
         for problem in found.problems:
@@ -298,23 +310,53 @@ def check(source: str, data: Path | None, targets: Path | None, as_json: bool, *
         output.pairs(found.facts | {"weights_bytes": format_size(found.facts["weights_bytes"])})
         for note in found.notes:
             click.echo(f"Note: {note}")
+        for line in (*seen.lines, *(f"Warning: {each}" for each in seen.warnings)):
+            click.echo(line)
+        seen.check(allow_low_score=allow_low_score)
         click.echo("The model can be built. A new device downloads the weights once and then receives small patches.")
     return exits.CONFIG if found.problems else 0
 
 
-def _diagnose(source: str, given: dict[str, Any], y: object) -> Findings:
+def _diagnose(source: str, given: dict[str, Any], y: object, *, has_data: bool) -> tuple[Findings, BuiltModel | None]:
+    """Return the findings on a model, and the model if it had to be built."""
     from fleetfed.models import builder, tflite_source
     from fleetfed.models.sensors import description
 
-    if description.is_description(source):
-        return builder.findings_of(_build_description(source, given))
-    if not tflite_source.is_tflite(source):
-        _require_keras(source, given, purpose="checking a model")
-        return builder.diagnose(source, y=y, **given)
     try:
-        return builder.findings_of(tflite_source.build(Path(source), y=y, **given))
+        if description.is_description(source):
+            built = _build_description(source, given)
+        elif tflite_source.is_tflite(source):
+            built = tflite_source.build(Path(source), y=y, **given)
+        else:
+            return _diagnose_keras(source, given, y, has_data=has_data)
     except builder.CannotBuildError as error:
-        return builder.Findings(problems=error.problems)
+        return builder.Findings(problems=error.problems), None
+    return builder.findings_of(built), built
+
+
+def _diagnose_keras(
+    source: str, given: dict[str, Any], y: object, *, has_data: bool
+) -> tuple[Findings, BuiltModel | None]:
+    from fleetfed.models import builder
+    from fleetfed.models.builder.assembly import describe_input
+
+    _require_keras(source, given, purpose="checking a model")
+    hints = {name: value for name, value in given.items() if name not in ("input_range", "class_names")}
+    found = builder.diagnose(source, y=y, **hints)
+    if found.problems:
+        return found, None
+    found = replace(found, inputs=describe_input(found.inputs, given.get("input_range"), "", ()))
+    if has_data and any(each.pixel_rule for each in found.inputs):
+        return found, builder.build_from_source(source, y=y, **given)
+    return found, None
+
+
+def _preview(found: Findings, built: BuiltModel | None, data: Path | None) -> Preview:
+    from fleetfed.sdk import preview
+
+    if built is None or data is None:
+        return preview.without_data(found.inputs, built.card if built else None)
+    return preview.of_path(built.data, built.card, data)
 
 
 @model.command(
@@ -411,12 +453,14 @@ def list_(limit: int, config: Path, timeout: float, as_json: bool) -> None:
         output.print_json({"versions": versions})
         return
     metric = output.metric(row.metrics for row in versions)
+    agreement = [f"{AGREEMENT}>"] if any(AGREEMENT in row.metrics for row in versions) else []
     output.table(
-        ("version>", f"{metric}>", "loss>", "devices>", "created", "name", "sha256", "parent>"),
+        ("version>", f"{metric}>", *agreement, "loss>", "devices>", "created", "name", "sha256", "parent>"),
         (
             (
                 row.version,
                 output.score(row.metrics, metric),
+                *([row.metrics.get(AGREEMENT)] if agreement else []),
                 row.metrics.get("loss", row.metrics.get("holdout_loss")),
                 row.contributors,
                 output.when(row.created),

@@ -9,6 +9,7 @@ import click
 
 from fleetfed.cli import local_fleet, output
 from fleetfed.cli.model import source_options
+from fleetfed.cli.model_files import describing_options, low_score_option
 from fleetfed.cli.options import directory_option
 from fleetfed.cli.round import add_setting
 from fleetfed.shared.system.output import command_name
@@ -27,12 +28,8 @@ _DIRECTORY: Final = Path("fleet")
 @click.argument("model", required=False, default="")
 @click.argument("data", required=False, default="")
 @source_options
-@click.option(
-    "--class-name",
-    "class_names",
-    multiple=True,
-    help="Name of a class, if the labels are strings. Repeat for each class, in order.",
-)
+@describing_options
+@low_score_option
 @click.option("--label", "labels", multiple=True, help="Table column to predict.  [default: label]")
 @click.option("--ignore", multiple=True, help="Table column to ignore, such as a timestamp.")
 @click.option(

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.model_files import imported
+from fleetfed.cli.model_files import describing_options, imported, low_score_option
 from fleetfed.cli.options import reject_partitioning
 from fleetfed.cli.round import add_setting
 from fleetfed.shared.system import extras, plugins
@@ -58,6 +58,8 @@ from fleetfed.shared.system import extras, plugins
     type=click.Path(path_type=Path, dir_okay=False),
     help="Checkpoint file. Repeat the command to resume an interrupted run, or raise --rounds to continue training.",
 )
+@describing_options
+@low_score_option
 @output.json_option
 def simulate(
     model: str,
@@ -69,7 +71,9 @@ def simulate(
     settings: tuple[str, ...],
     out: Path | None,
     checkpoint: Path | None,
+    allow_low_score: bool,
     as_json: bool,
+    **described: Any,
 ) -> None:
     """Train MODEL on DATA in a simulated fleet, in a single process.
 
@@ -80,6 +84,7 @@ def simulate(
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.models import tflite_source
+    from fleetfed.models.builder.assembly import describe_model
     from fleetfed.sdk import models
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.data.sources import DataSource
@@ -92,22 +97,21 @@ def simulate(
     datasets.require(data)
     reject_partitioning(data)
     if out is not None and out.exists() and tflite_source.is_ordinary(model) and out.samefile(model):
-        raise click.UsageError(f"--out would overwrite {model}, which `model export --into` needs. Choose another name")
+        raise click.UsageError(f"--out would overwrite {model}, the file that is imported. Choose another name")
     first = DataSource(datasets.first_source(data))
-    with imported(model, lambda: models.targets_of(first)) as source:
+    with imported(model, lambda: models.targets_of(first), **described) as source:
         start = models.as_run(source, seed=seed, data=first)
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
-    start = replace(start, card=datasets.name_columns(start.card, data, None))
+    start = replace(start, card=datasets.name_columns(start.model, describe_model(start.card, **described), data, None))
     partition = datasets.load(data, datasets.PartitionConfig(devices=devices, scheme=scheme, seed=seed), start.card)
-    validation, *parts = (
-        (each.x, each.y if each.y.size else None, each.w) for each in (partition.validation, *partition.devices)
-    )
+    validation, *parts = (each.arrays for each in (partition.validation, *partition.devices))
     arguments: dict[str, Any] = {
         "rounds": rounds,
         "validation": validation if len(partition.validation) else None,
         "checkpoint": checkpoint,
         "seed": seed,
+        "allow_low_score": allow_low_score,
         "progress": not as_json,
     } | given
     path = Path(data)

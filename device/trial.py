@@ -20,13 +20,13 @@ import numpy as np
 
 from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.purposes.jobs import EvaluationJob
 from fleetfed.device.dry_run.fleet import Subject
 from fleetfed.device.dry_run.models import try_patching, try_serving
 from fleetfed.device.dry_run.rounds import MadeUpTrainer, plain_plan, try_masking
 from fleetfed.device.dry_run.sensors import SensorDryRun
 from fleetfed.device.dry_run.watch import describe_error
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.purposes.jobs import EvaluationJob
 from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.storage.store import peek_latest_model
 from fleetfed.device.training.factory import make_trainer

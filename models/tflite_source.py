@@ -13,6 +13,7 @@ from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
 
@@ -33,10 +34,21 @@ def is_original_of(path: Path, trainable: bytes) -> bool:
     return is_tflite(path) and path.is_file() and hashlib.sha256(path.read_bytes()).digest() in trainable
 
 
+def check_original(path: Path, trainable: bytes, card: ModelCard) -> None:
+    """Raise `ConfigError` unless a model can be written back into exactly this file."""
+    expected, found = (hashlib.sha256(each).hexdigest() for each in (original_of(trainable, card), read(path)))
+    if found != expected:
+        raise ConfigError(
+            f"model {card.name} was imported from a file with the SHA-256 {expected[:12]}, but {path} has "
+            f"{found[:12]}. Use the file that was imported, or omit it"
+        )
+
+
 def build(path: Path, **options: Any) -> BuiltModel:
     """Return a trainable model for a .tflite file.
 
-    A trainable file with a card is returned as it is. The card of an inference-only export describes the new model.
+    A trainable file with a card is returned as it is, unless it gets a new head. Otherwise, a card next to the file
+    describes the new model.
 
     Args:
         path: the file.
@@ -55,7 +67,12 @@ def build(path: Path, **options: Any) -> BuiltModel:
     data, card = read(path), _read_card(path)
     if card is not None:
         card.check_file(data)
-    if card is not None and card.signatures != INFERENCE:
+    is_trainable = card is not None and card.signatures != INFERENCE
+    if card is not None and is_trainable and given.keys() & {"classes", "add_classes"}:
+        from fleetfed.models.export.inference import make_inference_file
+
+        data = make_inference_file(data)
+    elif card is not None and is_trainable:
         defaults = {"batch": DEFAULT_BATCH, "frozen": "float32"}
         if given.keys() - {"y", *defaults} or any(given.get(name, each) != each for name, each in defaults.items()):
             raise ConfigError(
@@ -65,7 +82,7 @@ def build(path: Path, **options: Any) -> BuiltModel:
         return BuiltModel(data=data, card=card)
     extras.require("coordinator", "ai_edge_litert", purpose="importing a .tflite file")
     given.setdefault("name", valid_name(path.stem) if card is None else card.name)
-    return import_model(data, ImportOptions(**given, card=card))
+    return import_model(data, ImportOptions(**given, card=card, nearby_labels=path.with_name("labels.txt")))
 
 
 def read(path: Path) -> bytes:

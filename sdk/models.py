@@ -9,8 +9,9 @@ from typing import Any, Literal
 
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, tflite_source, zoo
-from fleetfed.models.builder.assembly import ON_DEVICE, BuiltModel, scaled_on_device
+from fleetfed.models.builder.assembly import ON_DEVICE, ORIGIN_DROPPED, BuiltModel, InputRange, scaled_on_device
 from fleetfed.models.formats import reject_other_formats
+from fleetfed.models.labels import given_names
 from fleetfed.models.sensors import description
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
@@ -26,17 +27,19 @@ def build(
     batch: int = 16,
     name: str = "",
     class_names: Sequence[str] = (),
+    label_file: str | Path | None = None,
     loss: Any = None,
     task: str = "",
     y: Any = None,
     target_shape: Sequence[int] | None = None,
     frozen: str = "float32",
     clip: bool = False,
-    input_range: tuple[float, float] | None = None,
+    input_range: InputRange | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
     standardize: Statistics | Literal["device"] | None = None,
     examples: Any = None,
+    rehearse: bool = False,
     last_layers: int = 0,
     classes: int = 0,
     add_classes: int = 0,
@@ -52,6 +55,7 @@ def build(
         batch: The batch size for training. It is fixed in the file.
         name: The name of the model. Defaults to the Keras model's name.
         class_names: The name of each class, in order.
+        label_file: A text file with these names, one per line. A .tflite may have its own.
         loss: A Keras loss or its name. Defaults to the loss that the model was compiled with.
         task: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss does not tell.
             With ``forecast``, the targets are later rows of the input, and a Keras model predicts the change from the
@@ -61,7 +65,8 @@ def build(
         target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
         frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
         clip: Whether to support gradient clipping. This is automatic if the optimizer has a ``clipnorm``.
-        input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data.
+        input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data. For pictures,
+            these are the values of black and white, such as ``(-1, 1)``. Each may have one number per channel.
         input_unit: The unit of the inputs, for display.
         columns: The names of the table columns that hold the input, in order.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
@@ -70,6 +75,8 @@ def build(
             autoencoder of rows or windows, if ``task`` or ``y`` shows that the data has no targets.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
             batch normalization.
+        rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
+            then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
         last_layers: For a .tflite: how many layers at the end learn. Defaults to all.
         classes: For a .tflite: the number of classes of a new head.
         add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.
@@ -81,12 +88,15 @@ def build(
     Raises:
         ConfigError: The model cannot be built. The message lists every reason.
     """
-    options = {key: value for key, value in locals().items() if key != "model"}
+    options = {key: value for key, value in locals().items() if key not in ("model", "label_file")}
+    options["class_names"] = given_names(class_names, label_file)
     if isinstance(standardize, str):
         if standardize != ON_DEVICE:
             raise ConfigError(f"`standardize` must be statistics or {ON_DEVICE!r}, not {standardize!r}")
         options["standardize"] = None
         run = build(model, **options)
+        if run.card.origin is not None:
+            warnings.warn(ORIGIN_DROPPED, stacklevel=2)
         return Run(model=run.model, card=scaled_on_device(BuiltModel(data=run.model, card=run.card)).card)
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
@@ -95,7 +105,7 @@ def build(
     if isinstance(model, str | Path) and tflite_source.is_tflite(model):
         listed = [outputs] if isinstance(outputs, str | int) else outputs
         return _import(Path(model), **options | {"outputs": list(map(str, listed))})
-    for key in ("examples", "last_layers", "classes", "add_classes", "outputs"):
+    for key in ("examples", "rehearse", "last_layers", "classes", "add_classes", "outputs"):
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
     # Imported late, since it needs TensorFlow.

@@ -35,10 +35,12 @@ from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.series import ANOMALY_MARGIN
+from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
 from fleetfed.shared.wire.metric import (
+    AGREEMENT,
     BASELINE,
     COUNTED,
     HOLDOUT_BASELINE,
@@ -81,6 +83,7 @@ COLUMNS: Final = (
 """The columns of the history. They are described in docs/how-to/python.md."""
 _OPTIONAL: Final = (
     *(name for each in COUNTED for name in (each.value, each.of_holdout)),
+    AGREEMENT,
     BASELINE,
     HOLDOUT_BASELINE,
     NOISE,
@@ -101,6 +104,8 @@ def progress_line(row: Mapping[str, Any]) -> str:
     score = Score.of(row)
     others = (Score.of(row, each) for each in COUNTED if not score or each is not score.metric)
     measured = "".join(f"{'held-out ' * each.held_out}{each.metric} {each}  " for each in (score, *others) if each)
+    if AGREEMENT in row:
+        measured += f"{AGREEMENT} {row[AGREEMENT]:.2f}  "
     traffic = f"up {format_size(row['bytes_up']):>8}  down {format_size(row['bytes_down']):>8}"
     epsilon = f"  epsilon {row['epsilon']:.3g}" if row["epsilon"] else ""
     missing = f"  without: {tally(row['missing'])}" if row["missing"] else ""
@@ -234,8 +239,8 @@ class Run:
             x = x[list(self.card.inputs[0].columns)]
         parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
         taken = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
-        arrays, count = {name: each.x for name, each in taken.items()}, min(len(each.x) for each in taken.values())
-        data = Dataset(arrays, np.empty((count, 0)), tuple(each.scale for each in taken.values()))
+        count = min(len(each.x) for each in taken.values())
+        data = Dataset.of_inputs(taken, np.empty((count, 0)))
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
@@ -333,27 +338,27 @@ class Run:
                 f"{path}: the file name must end in {self.card.suffix}. For a Keras model, use to_keras()"
             )
         if tflite_source.is_original_of(path, self.model):
-            raise ConfigError(f"saving would overwrite {path}, which to_tflite() needs. Choose another name")
+            raise ConfigError(f"saving would overwrite {path}, from which the model was imported. Choose another name")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(self.model)
         path.with_suffix(".card").write_bytes(self.card.encode())
         return path
 
-    def to_tflite(self, original: str | Path) -> bytes:
+    def to_tflite(self, original: str | Path | None = None) -> bytes:
         """Return the ordinary .tflite that the run started from, with the trained weights.
 
         Its operators and the scales of its inputs and outputs stay, so applications and firmware need no change.
-        A warning names any weights that had to be clipped.
+        Devices release the same file. A warning names any weights that had to be clipped.
 
         Args:
-            original: The path of that file. It is not changed.
+            original: The path of that file, to verify that the run started from it. It is not changed.
 
         Raises:
             ConfigError: The model was not imported from this file, or it has a new head.
         """
-        from fleetfed.models.importer.write_back import write_back
-
-        written = write_back(tflite_source.read(Path(original)), self.model, self.card)
+        if original is not None:
+            tflite_source.check_original(Path(original), self.model, self.card)
+        written = write_back(self.model, self.card)
         if written.warning:
             warnings.warn(written.warning, stacklevel=2)
         return written.data

@@ -20,7 +20,8 @@ _KNOWN: Final = sorted(_TABLE_OF.keys() | {each.name for each in fields(RoundCon
 _BUILT_IN: Final = "It is part of the model. Pass it to fleetfed.build(model, …), and use the result as the model"
 _ELSEWHERE: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
-    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "task", "frozen", "input_range"), _BUILT_IN),
+    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "task", "frozen"), _BUILT_IN),
+    **dict.fromkeys(("input_range", "label_file", "examples", "rehearse"), _BUILT_IN),
     **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
     "checkpoint": "A running fleet resumes automatically after a crash",
     **dict.fromkeys(("validation", "server", "clips", "patch"), "For a running fleet, set it in coordinator.toml"),

@@ -159,6 +159,8 @@ class HeldBack(StrEnum):
     """Its weights or its output are not finite."""
     WORSE = "model_worse"
     """It is much worse on this device's examples than the version in use."""
+    NOT_WRITTEN_BACK = "model_not_written_back"
+    """Its weights do not fit the original file, which applications run."""
     NOT_STORED = "model_not_stored"
     """It could not be written into the directory for applications."""
 

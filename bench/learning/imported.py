@@ -9,6 +9,9 @@ For the drift, five devices each get 200 images that are blurred and dimmed, and
 settings. The Keras original has no optimizer in its file, so it gets the one that an import chooses. The next 64 clean
 images restore batch normalization, and the last 1,000 drifted ones are the test set.
 
+The parts pixels, forgetting and write-back need no TensorFlow. They read PNG files, and run a device's released file in
+a plain runtime.
+
     python -m bench.learning.imported mlperf-tiny cifar10-sample.npz
     python -m bench.learning.imported mlperf-tiny cifar10-sample.npz --parts build step
 """
@@ -27,14 +30,15 @@ from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
-from ai_edge_litert.interpreter import Interpreter
 
 import fleetfed
+from bench.learning.imported_pictures import compare_forgetting, compare_inputs, int8_accuracy, time_write_backs
 from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.model.interpreter import Adam, Model
 
-PARTS: Final = ("build", "step", "drift", "cache")
+BESIDE_KERAS: Final = ("build", "step", "drift", "cache")
+PARTS: Final = (*BESIDE_KERAS, "pixels", "forgetting", "write-back")
 INT8: Final = "pretrainedResnet_quant.tflite"
 KERAS: Final = "pretrainedResnet.h5"
 BUILD_LIMIT: Final = 0.1
@@ -103,19 +107,6 @@ def compare_steps(runs: Path) -> bool:
     return good
 
 
-def int8_accuracy(file: bytes, x: Any, y: Any) -> float:
-    """Run an int8 file as an application does, without FleetFed's code."""
-    interpreter = Interpreter(model_content=file)
-    interpreter.allocate_tensors()
-    (first,), (last,) = interpreter.get_input_details(), interpreter.get_output_details()
-    (scale, zero), right = first["quantization"], 0
-    for image, label in zip(x, y, strict=True):
-        interpreter.set_tensor(first["index"], np.clip(np.rint(image / scale + zero), -128, 127).astype(np.int8)[None])
-        interpreter.invoke()
-        right += interpreter.get_tensor(last["index"]).argmax() == label
-    return 100 * right / len(y)
-
-
 def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list[int]) -> bool:
     blurred = sum(np.roll(clean, shift, 2) for shift in (-1, 0, 1)) / 3
     x = (blurred * np.array([0.6, 0.5, 0.35], np.float32)).astype(np.float32)
@@ -167,19 +158,28 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("models", type=Path)
     parser.add_argument("images", type=Path)
+    parser.add_argument("--mobilenet", type=Path, help="Coral's mobilenet_v1_0.25_128_quant.tflite")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--runs", type=Path, default=Path("runs/imported"), help="where built files are kept")
     options = parser.parse_args()
-    warnings.filterwarnings("ignore", "data of .* looks like raw units")
+    warnings.filterwarnings("ignore", "data of .* looks like raw units|.* was imported|the data lacks")
     options.runs.mkdir(parents=True, exist_ok=True)
     stored, original = np.load(options.images), options.models / INT8
     clean = stored["x"].astype(np.float32)
     np.savez(options.runs / "examples.npz", x=clean[1000:1064])
-    keras_seconds(options.models, options.runs)
-    build(original, options.runs, "restored", "--examples", str(options.runs / "examples.npz"))
-    build(original, options.runs, "folded")
+    if set(options.parts) & set(BESIDE_KERAS):
+        keras_seconds(options.models, options.runs)
+        build(original, options.runs, "restored", "--examples", str(options.runs / "examples.npz"))
+        build(original, options.runs, "folded")
+    files = [*sorted(options.models.glob("*.tflite")), *filter(None, [options.mobilenet])]
     results = []
+    if "pixels" in options.parts:
+        results.append(compare_inputs(files, stored["x"][:50]))
+    if "forgetting" in options.parts:
+        results.append(compare_forgetting(original, stored["x"], stored["y"], options.seeds))
+    if "write-back" in options.parts:
+        results.append(time_write_backs(files))
     if "build" in options.parts:
         results.append(compare_builds(options.models, options.runs))
     if "step" in options.parts:

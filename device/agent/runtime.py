@@ -165,6 +165,7 @@ class DeviceRuntime:
             trainer,
             self._queue.put,
             personal=config.personal,
+            scales_data=bool(config.data.scale or config.data.processing),
             probes=probes,
         )
 

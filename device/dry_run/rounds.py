@@ -10,10 +10,10 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.modes.plan import mode_of
 from fleetfed.device.dry_run import NAME
 from fleetfed.device.dry_run.fleet import ScriptedFleet, Subject, scripted_fleet
 from fleetfed.device.dry_run.watch import JobFailedError
+from fleetfed.device.modes.plan import mode_of
 from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values

@@ -85,5 +85,6 @@ def _is_harmless(message: object, name: str) -> bool:
     if isinstance(message, Decline):
         return name == "detail" and message.reason not in DATA_REASONS
     if isinstance(message, Presence):
-        return name == "held_back" and message.held_back in (HeldBack.NOT_STORED, HeldBack.CRASHES)
+        without_data = HeldBack.NOT_STORED, HeldBack.CRASHES, HeldBack.NOT_WRITTEN_BACK
+        return name == "held_back" and message.held_back in without_data
     return False

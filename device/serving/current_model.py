@@ -25,7 +25,9 @@ from numpy.typing import ArrayLike
 
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.runtime import make_interpreter
 
 _log = logging.getLogger(__name__)
@@ -71,8 +73,8 @@ class CurrentModel:
         """Run the latest released version.
 
         Args:
-            x: One example in the model's input shape, or a batch of shape (n, ...). Scale it like the device's training
-                data. For a model with several inputs, pass a mapping keyed by input name.
+            x: One example in the model's input shape, or a batch of shape (n, ...). Pass a picture as uint8, and
+                other values like the device's training data. For a model with several inputs, pass a dict by name.
             machine: For a detector on a device that serves several machines, the machine's name.
 
         Returns:
@@ -202,28 +204,35 @@ class CurrentModel:
                 directory = (self._directory / "model.json").resolve(strict=True).parent
                 about = json.loads((directory / "model.json").read_bytes())
                 path = directory / f"model{about['suffix']}"
-                run = self._open(path, about["inputs"]) if path.suffix == ".tflite" else self._open_module(path)
+                run = self._open(path, about) if path.suffix == ".tflite" else self._open_module(path)
                 return LoadedModel(path, about, run)
             except FileNotFoundError as error:
                 if attempt == _ATTEMPTS:
                     raise ConfigError(f"{error.filename} is missing. Restart fleetfed-device") from error
-            except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
+            except (OSError, ValueError, KeyError, TypeError, RuntimeError, RemoteProtocolError) as error:
                 raise ConfigError(f"{self._directory}: the model cannot be read: {error}") from error
         raise AssertionError
 
-    def _open(self, path: Path, inputs: list[dict[str, Any]]) -> Any:
+    def _open(self, path: Path, about: Mapping[str, Any]) -> Any:
         """Return the function for inference after a first run, which allocates its memory and verifies it."""
+        run = self._open_written_back(path) if "trainable_sha256" in about else self._open_signature(path)
+        run(**{each["name"]: np.zeros((1, *each["shape"]), each["dtype"]) for each in about["inputs"]})
+        return run
+
+    def _open_signature(self, path: Path) -> Any:
         with path.open("rb"):
-            runtime = make_interpreter(num_threads=self._threads, model_path=str(path))
-            run = runtime.get_signature_runner("infer")
-            run(**{each["name"]: np.zeros((1, *each["shape"]), each["dtype"]) for each in inputs})
-            return run
+            return make_interpreter(num_threads=self._threads, model_path=str(path)).get_signature_runner("infer")
+
+    def _open_written_back(self, path: Path) -> Any:
+        card = ModelCard.decode(path.with_suffix(".card").read_bytes())
+        if not card.runs_written_back:
+            return self._open_signature(path.with_stem("model.fleet"))
+        return OrdinaryModel(path.read_bytes(), card, num_threads=self._threads).run
 
     def _open_module(self, path: Path) -> Any:
         """Return the PyTorch module's function for inference; None without a module."""
         if self._module is None:
             return None
-        from fleetfed.shared.model.card import ModelCard
         from fleetfed.shared.model.torch_graph import TorchGraph
 
         card = ModelCard.decode(path.with_suffix(".card").read_bytes())

@@ -5,7 +5,7 @@ The directory is replaced in one step::
     state/release/
       current -> versions/7             one rename replaces this link: that is the release
       model.tflite -> current/...       so do model.json and model.card; previous.* is the version released before
-      model.fleet.tflite -> ...         the fleet's exact file, if model.tflite has personal layers
+      model.fleet.tflite -> ...         the fleet's exact file, if model.tflite is written back or has personal layers
       versions/7/                       the files themselves, which never change; earlier.* is one more to go back to
 
 An application that opens ``model.tflite`` gets a complete file and keeps it when newer versions are released. To read
@@ -64,13 +64,15 @@ class Released:
 
     @property
     def fleet_model(self) -> Path:
-        """The fleet's exact file; the same as `model` unless that has personal layers."""
-        return self.model.with_stem(f"{self.name}.fleet") if "fleet" in self.about else self.model
+        """The fleet's exact file; the same as `model` unless that is written back or has personal layers."""
+        is_derived = "fleet" in self.about or "trainable_sha256" in self.about
+        return self.model.with_stem(f"{self.name}.fleet") if is_derived else self.model
 
     @property
     def fleet_sha256(self) -> str:
         """The SHA-256 of that file, in hex."""
-        return str(self.about.get("fleet", self.about).get("sha256", ""))
+        untuned = self.about.get("fleet", self.about)
+        return str(self.about.get("trainable_sha256") or untuned.get("sha256", ""))
 
     @property
     def card(self) -> Path:
@@ -146,14 +148,14 @@ class ReleaseDirectory:
                 for path in (*corrupt, released.card):
                     path.unlink(missing_ok=True)
 
-    def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, personal: bytes = b"") -> Released:
+    def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, derived: bytes = b"") -> Released:
         """Release a version, or the one in use with other personal layers.
 
         Args:
             model: its file, which is durable and never changes; it is linked, or copied to another file system.
             card: the encoded model card.
             about: the content of ``model.json``, which includes ``version`` and the file's ``suffix``.
-            personal: content of a file for applications to use in place of ``model``; empty for none.
+            derived: content of a file for applications to use in place of ``model``; empty for none.
 
         Raises:
             OSError: the disk is full, or the file is missing; the release before stays.
@@ -164,8 +166,8 @@ class ReleaseDirectory:
         staging.mkdir()
         after, disk = Released(staging, about), Disk()
         _link(model, after.fleet_model)
-        if personal:
-            disk.write(after.model, personal)
+        if derived:
+            disk.write(after.model, derived)
         disk.write(staging / "model.card", card)
         lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in about.items())
         described = ("{\n " + ",\n ".join(lines) + "\n}\n").encode()

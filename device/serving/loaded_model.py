@@ -11,7 +11,9 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.pixels import Pixels, ask_for_range
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +144,12 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
         )
     if array.dtype.kind not in "biuf" or (dtype.kind == "i" and array.dtype.kind == "f"):
         raise ConfigError(f"{wanted['name']} has dtype {array.dtype}, but this model takes {dtype}")
-    takes_raw = wanted["range"][1] > 1 if wanted["range"] else wanted.get("scaling") == "raw"
-    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
+    if array.dtype == np.uint8 and wanted.get("pixels"):
+        pixels = Pixels(black=tuple(wanted["pixels"]["black"]), white=tuple(wanted["pixels"]["white"]))
+        if not pixels.is_known:
+            raise ConfigError(f"the model does not give the range of its pixels. {ask_for_range(shape)}")
+        array = pixels.apply(array, shape)
+    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw_bytes(wanted["range"], wanted["scaling"]):
         raise ConfigError(
             f"{wanted['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
             "To scale to [0, 1], pass x.astype('float32') / 255"

@@ -4,6 +4,8 @@ The check runs in the training process between trainings, so that there is one i
 that starts interrupts it, and after a training it waits until the update is sent. A device has few examples, and the
 quality of single versions varies. So a version is held back only if it is much worse than the one in use on the same
 examples, and by more than chance explains. Without examples, it must load and return finite numbers.
+
+For an imported model, applications get the original file with the version's weights, and the check scores that file.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -36,7 +38,7 @@ from fleetfed.device.training.supervisor import (
     run_on,
 )
 from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
-from fleetfed.device.training.work import Calibrate, Measure, Tune
+from fleetfed.device.training.work import Calibrate, Measure, Tune, WriteBack
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import iterate_weights, map_file
@@ -50,6 +52,8 @@ _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
 _MAY_PASS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
 """Holdbacks that a broken runtime, a full disk or a missing permission can cause."""
+_FAILURES: Final = (ConfigError, HeldBackError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError)
+"""Of calibrating and tuning. The runtimes raise ValueError and RuntimeError for a graph that loads but does not run."""
 _TUNED: Final = "tuned"
 """File in a version's directory with two lines: the settings of its personal layers, and the result of tuning them."""
 
@@ -81,6 +85,7 @@ class Releases:
         on_state: called in the worker's thread with the result of a check.
         personal: the ``[personal]`` table; None for none.
         probes: finds files that crash the runtime; None to look for none.
+        scales_data: whether ``data.scale`` or ``data.processing`` replaces the model's rule for pictures.
 
     Attributes:
         directory: the directory for applications.
@@ -99,7 +104,9 @@ class Releases:
         *,
         personal: PersonalConfig | None = None,
         probes: Probes | None = None,
+        scales_data: bool = False,
     ) -> None:
+        self._scales_data = scales_data
         self._probes = probes or Probes()
         self._personal = personal
         self._tolerance = config.tolerance
@@ -154,10 +161,13 @@ class Releases:
             try:
                 # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
                 is_rollback = decision.rolls_back(version)
+                check_file(path, card)
+                written = self._write_back(card, path)
                 scores = self._check(card, path, None if is_rollback else before, interrupted)
-                about = describe(model, card, scores) | {"decided": decision.decided}
+                about = describe(model, card, scores, written=written, scales_data=self._scales_data)
+                about["decided"] = decision.decided
                 about |= self._calibrate_new(card, path, before, interrupted)
-                before = self.directory.put(path, card.encode(), about)
+                before = self.directory.put(path, card.encode(), about, derived=written)
             except InterruptedCheckError:
                 return False
             except (HeldBackError, OSError) as error:
@@ -176,8 +186,7 @@ class Releases:
             before, personal = self._personalize(before, card, interrupted)
         except InterruptedCheckError:
             done = False
-        # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
-        except (ConfigError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
+        except _FAILURES as error:
             personal = f"not tuned: {error}"
             _log.warning("personal layers: %s", personal)
         self.wants_examples = calibration.is_provisional(before.about, self._margin)
@@ -208,7 +217,7 @@ class Releases:
             return unknown
         try:
             return run_on(self._trainer, Calibrate(card, model, self._margin), Signals(interrupted))
-        except (ConfigError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
+        except _FAILURES as error:
             _log.warning("the model cannot be calibrated on this device's data: %s", error)
             return unknown
 
@@ -230,7 +239,7 @@ class Releases:
             return current
         others = {key: value for key, value in about.items() if key not in calibration.KEYS}
         try:
-            return self.directory.put(current.fleet_model, card.encode(), others | better)
+            return self._put_untuned(current, card, others | better)
         except OSError as error:
             _log.warning("the anomaly threshold cannot be saved: %s", error)
             return current
@@ -243,18 +252,19 @@ class Releases:
             if tried == repr(config):
                 return current, result
         if "fleet" in current.about:
-            current = self.directory.put(current.fleet_model, card.encode(), _describe_untuned(current.about))
+            current = self._put_untuned(current, card, _describe_untuned(current.about))
         if config is None:
             return current, ""
         if self._is_failing:
             return current, "not tuned: the training process has failed"
-        tuned = run_on(self._trainer, Tune(card, current.model, config), Signals(interrupted))
+        tuned = run_on(self._trainer, Tune(card, current.fleet_model, config), Signals(interrupted))
         if tuned is None:
             return current, "not tuned: the trainer has no examples for this model yet"
         if tuned.file is not None:
             calibrated = self._calibrate_new(card, tuned.file, current, interrupted)
-            about = _describe_tuned(current.about, tuned, card, calibrated)
-            current = self.directory.put(current.model, card.encode(), about, personal=tuned.file)
+            file = self._write_back(card, tuned.file) or tuned.file
+            about = _describe_tuned(current.about, replace(tuned, file=file), card, calibrated)
+            current = self.directory.put(current.fleet_model, card.encode(), about, derived=file)
         result = (
             f"{'in use' if tuned.file else 'not better'}: {card.metric} {tuned.after.score:.4g} on "
             f"{tuned.after.examples} held-out examples at the release (loss {tuned.after.loss:.3g}), "
@@ -265,6 +275,29 @@ class Releases:
         with suppress(OSError):
             (current.directory / _TUNED).write_text(f"{config!r}\n{result}")
         return current, result
+
+    def _put_untuned(self, current: Released, card: ModelCard, about: Mapping[str, Any]) -> Released:
+        """Release the version in use again, with another description and without personal layers."""
+        written = b""
+        if card.origin is not None:
+            is_tuned = "fleet" in current.about
+            written = self._write_back(card, current.fleet_model) if is_tuned else current.model.read_bytes()
+            about = {**about, "sha256": hashlib.sha256(written).hexdigest()}
+        return self.directory.put(current.fleet_model, card.encode(), about, derived=written)
+
+    def _write_back(self, card: ModelCard, model: Path | bytes) -> bytes:
+        """Return the original file with a trainable file's weights; nothing if the model has no original.
+
+        Raises:
+            HeldBackError: that has failed.
+        """
+        if card.origin is None:
+            return b""
+        try:
+            return run_on(self._trainer, WriteBack(card, model), Signals())
+        # The process may hold so many examples that its memory runs out, so this reason stays on the device.
+        except (ConfigError, MemoryError, ProcessFailedError, UserCodeError) as error:
+            raise HeldBackError(HeldBack.UNUSABLE, f"its weights were not written back: {error}"[:300]) from error
 
     def _hold_back(self, model: HeldModel, version: int, reason: HeldBack, detail: str) -> None:
         self._held_back = reason
@@ -280,7 +313,6 @@ class Releases:
             HeldBackError: the version must not be released.
             InterruptedCheckError: ``interrupted`` returned true.
         """
-        check_file(path, card)
         old_card = None if before is None else ModelCard.decode(before.card.read_bytes())
         if (old_card is None or old_card.graph != card.graph) and (crash := self._probes.find_crash(card, path)):
             raise HeldBackError(HeldBack.CRASHES, crash)
@@ -347,8 +379,20 @@ def _comparable(one: ModelCard, other: ModelCard) -> bool:
     return (one.inputs, one.outputs, one.series) == (other.inputs, other.outputs, other.series)
 
 
-def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any]:
-    """Return the content of ``model.json``, as docs/how-to/applications.md describes it."""
+def describe(
+    model: HeldModel, card: ModelCard, scores: Scores, *, written: bytes = b"", scales_data: bool = False
+) -> dict[str, Any]:
+    """Return the content of ``model.json``, as docs/how-to/applications.md describes it.
+
+    Args:
+        model, card, scores: the version, its card, and the result of its check.
+        written: its written-back file; empty if applications get the fleet's file.
+        scales_data: as for `Releases`.
+    """
+    file = {"sha256": model.sha256.hex(), "bytes": card.file_bytes}
+    if written:
+        sha256 = hashlib.sha256(written).hexdigest()
+        file = {"sha256": sha256, "bytes": len(written), "trainable_sha256": model.sha256.hex()}
     metric = None
     if len(scores):
         metric = {"name": str(card.metric), "value": round(float(scores.mean()), 6), "examples": len(scores)}
@@ -369,6 +413,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
                 "scaling": str(each.scaling),
                 "std": each.std,
                 "columns": each.columns,
+                "pixels": asdict(each.pixel_rule) if each.pixel_rule and not scales_data else None,
             }
             for each in card.inputs
         ],
@@ -377,8 +422,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
         "output_shape": card.output.shape,
         "probabilities": card.output.probabilities,
         "metric": metric,
-        "sha256": model.sha256.hex(),
-        "bytes": card.file_bytes,
+        **file,
         "suffix": card.suffix,
     }
 

@@ -16,10 +16,15 @@ from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.readings.examples import read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
 
 
 def calibrate_detector(
-    model: Model, holdout: Dataset, margin: float, interrupted: Callable[[], bool] = bool, batches: Batches = uncached
+    model: Model | OrdinaryModel,
+    holdout: Dataset,
+    margin: float,
+    interrupted: Callable[[], bool] = bool,
+    batches: Batches = uncached,
 ) -> dict[str, Any] | None:
     """Return the ``anomaly`` entry for one machine's held-out examples, or None as `describe_threshold` does.
 
@@ -31,7 +36,8 @@ def calibrate_detector(
         if interrupted():
             raise InterruptedCheckError
         x = holdout.batch(index[None])[0]
-        output = model.infer(batches(model, holdout, index[None])[0], chunk=1)
+        fed = batches(model, holdout, index[None])[0] if isinstance(model, Model) else x
+        output = model.infer(fed, chunk=1)
         errors.append(anomaly.channel_errors(x, output, model.card.inputs[0].std).mean())
     entry = anomaly.describe_threshold(np.array(errors), margin)
     if entry is not None and holdout.statistics:
@@ -41,7 +47,7 @@ def calibrate_detector(
 
 
 def calibrate_machines(
-    model: Model, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
+    model: Model | OrdinaryModel, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
 ) -> dict[str, dict[str, Any]]:
     """Return the ``machines`` entry for a source of readings.
 

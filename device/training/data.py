@@ -157,6 +157,8 @@ class TrainingData:
         for index, (name, part) in enumerate(parts.items()):
             scale = training.scales[index] or 1
             values = f"{float(part.min()) * scale:.4g} to {float(part.max()) * scale:.4g}"
+            if card and (pixels := training.pixels.get(card.inputs[index].name)):
+                values = f"bytes from {part.min()} to {part.max()}, where black to white becomes {pixels}"
             expected = _describe_range(card.inputs[index]) if card else ""
             lines.append(f"values     {name}{': ' if name else ''}{values}{expected}")
         if training.columns:

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.optimizer import OptimizerState, rule_of
+from fleetfed.device.training.rehearsal import Rehearser, own_batch
 from fleetfed.device.training.trainer import (
     Evaluated,
     Floats,
@@ -32,21 +33,24 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
     UnfitPlanError,
 )
+from fleetfed.device.training.written_back import open_as_application
 from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset, Indices
-from fleetfed.shared.data.features import Batches, uncached
+from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
+from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.runtime import load_runtime
-from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.model.scores import imported_losses, score_examples
 from fleetfed.shared.model.tensors import iterate_weights
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import DeclineReason
+from fleetfed.shared.wire.metric import Metric
 
 MOST_EXAMPLES: Final = 100
 """Most examples on which a version is measured. Each takes a call of its own, as in an application."""
@@ -84,6 +88,7 @@ class TfliteTrainer:
         self.module = module
         self._model = open_model or self._open_model
         self._kept: Model | None = None
+        self._rehearsal_features = FeatureCache()
 
     def prepare(self, card: ModelCard) -> str:
         """Load and describe the data, as `Trainer.prepare` specifies."""
@@ -198,7 +203,7 @@ class TfliteTrainer:
                 delta[part] -= initial
         return Trained(
             delta=delta,
-            examples=min(len(chosen), steps.planned * task.card.batch),
+            examples=min(len(chosen), steps.planned * own_batch(task.card)),
             seen=steps.seen,
             steps=steps.count,
             planned=steps.planned if steps.count < steps.planned else 0,
@@ -231,9 +236,10 @@ class TfliteTrainer:
             model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
             kept.restore(model, optimizer, since=task.since, counted=task.counted)
-        batch, batches = task.card.batch, self.data.batches(task.card)
-        within = np.arange(batch)
+        batch, batches = own_batch(task.card), self.data.batches(task.card)
+        within = np.arange(task.card.batch)
         try:
+            rehearser = Rehearser(task, self._rehearsal_features) if task.card.rehearsal else None
             by_class = class_weights(task.training.class_weight, task.card, training)
         except ConfigError as error:
             raise UnfitPlanError(DeclineReason.TRAINING_FAILED, str(error)) from error
@@ -246,6 +252,8 @@ class TfliteTrainer:
                     raise TrainingCancelledError
                 x, y = batches(model, training, indices := order[start : start + batch])
                 w = weighted(task.card, y, training.weights(indices), by_class)
+                if rehearser is not None:
+                    x, y, w = rehearser.mix(model, x, y, w)
                 loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)], w=w)
                 if not np.isfinite(loss):
                     kept.delete()
@@ -253,7 +261,7 @@ class TfliteTrainer:
                 if not steps.count:
                     # The runtime has copied the weights: the file's pages and the code for that are not needed again.
                     memory.release_clean_pages(task.card.parameters)
-                steps.add(loss, len(y))
+                steps.add(loss, len(indices))
         if task.training.keep_state:
             kept.store(model, optimizer, since=task.since, round_=task.round)
         else:
@@ -308,7 +316,7 @@ class _Steps:
     @classmethod
     def plan(cls, task: TrainingTask, examples: int) -> _Steps:
         """Return the initial counts for this number of examples."""
-        whole = task.training.epochs * math.ceil(examples / task.card.batch)
+        whole = task.training.epochs * math.ceil(examples / own_batch(task.card))
         return cls(min(whole, task.training.max_steps or whole))
 
     def add(self, loss: float, examples: int) -> None:
@@ -333,7 +341,7 @@ def _correct_statistics(weights: Floats, task: TrainingTask, steps: int) -> None
 
 
 def measure(
-    model: Path,
+    model: Path | bytes,
     card: ModelCard,
     examples: Dataset | None,
     *,
@@ -342,10 +350,10 @@ def measure(
     module: Any = None,
     batches: Batches = uncached,
 ) -> Scores:
-    """Run a model on examples, or on random numbers if there are none.
+    """Run a version as applications get it, on examples, or on random numbers if there are none.
 
     Args:
-        model, card: file and card of the version.
+        model, card: the fleet's file and card of the version.
         examples: examples that fit the model; at most `MOST_EXAMPLES` are used, evenly spread.
         threads: number of threads of the runtime.
         interrupted: called before every example; returns whether to stop.
@@ -356,7 +364,7 @@ def measure(
         The metric of each example; empty without examples, and for a file with neither a graph nor a module.
 
     Raises:
-        HeldBackError: the runtime cannot run the file, or its output is not finite.
+        HeldBackError: the file cannot be written back or run, or its output is not finite.
         InterruptedCheckError: ``interrupted`` returned true.
     """
     if not card.signatures and module is None:
@@ -364,11 +372,11 @@ def measure(
     scores = np.empty(0)
     try:
         # Applications call `infer`, so it is always tried. Each signature allocates its own memory.
-        with Model(model, card, num_threads=threads, module=module) as runtime:
+        with open_as_application(model, card, threads=threads, module=module) as runtime:
             memory.release_clean_pages(card.parameters)
             output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)
         if examples is not None and len(examples) and card.measurable:
-            with Model(model, card, num_threads=threads, module=module) as runtime:
+            with open_as_application(model, card, threads=threads, module=module) as runtime:
                 memory.release_clean_pages(card.parameters)
                 output = _evaluate(runtime, examples, batches, interrupted)
             scores = output[:, 1]
@@ -380,20 +388,21 @@ def measure(
     return scores
 
 
-def _evaluate(runtime: Model, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]) -> Scores:
+def _evaluate(
+    runtime: Model | OrdinaryModel, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]
+) -> Scores:
     """Return two numbers per example, shape (n, 2): one that is finite if the output is, and the score."""
     chosen = np.linspace(0, len(examples) - 1, min(len(examples), MOST_EXAMPLES)).astype(np.intp)
     found = np.empty((len(chosen), 2))
     for index, example in enumerate(chosen):
         if interrupted():
             raise InterruptedCheckError
-        x, y = batches(runtime, examples, np.array([example]))
-        if runtime.card.signatures == INFERENCE:
-            output = runtime.infer(x, chunk=1)
-            found[index] = (
-                part_of(output, runtime.card.output.name).sum(),
-                score_examples(runtime.card, output, x, y)[0],
-            )
+        one, card = np.array([example]), runtime.card
+        if isinstance(runtime, Model) and card.signatures != INFERENCE:
+            found[index] = runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2]
         else:
-            found[index] = runtime.evaluate(x, y, chunk=1, w=examples.weights(np.array([example])))[:2]
+            x, y = examples.batch(one)
+            output = runtime.infer(x, chunk=1)
+            score = imported_losses if card.metric is Metric.LOSS else score_examples
+            found[index] = part_of(output, card.output.name).sum(), score(card, output, x, y)[0]
     return found

@@ -42,6 +42,9 @@ class HeldBackError(FleetFedError):
         self.detail = detail
         super().__init__(reason, detail)
 
+    def __str__(self) -> str:
+        return self.detail
+
 
 class InterruptedCheckError(FleetFedError):
     """Raised if the check was interrupted; it starts again later."""

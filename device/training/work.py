@@ -14,7 +14,7 @@ from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training.analytics import compare_versions, count_holdout, measure_baseline, profile_data
 from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
 from fleetfed.device.training.personal import Tuned, tune
-from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.tflite import TfliteTrainer, measure
 from fleetfed.device.training.trainer import (
     ExampleSource,
     MeasuringTrainer,
@@ -24,15 +24,16 @@ from fleetfed.device.training.trainer import (
     Trainer,
     TrainingTask,
 )
+from fleetfed.device.training.written_back import open_as_application, written_back
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.reading import READING
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import Plan, Training
+from fleetfed.shared.wire.metric import worse_by
 
 _Result = TypeVar("_Result", Trained, Contribution)
 
@@ -176,6 +177,21 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
+class WriteBack:
+    """Write the weights of a trainable file back into the original that it carries."""
+
+    card: ModelCard
+    model: Path | bytes
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> bytes:
+        """Return and raise as `written_back`."""
+        try:
+            return written_back(self.model, self.card)
+        finally:
+            memory.trim(self.card.parameters)
+
+
+@dataclass(frozen=True, slots=True)
 class Measure:
     """Measure a version before applications use it.
 
@@ -218,7 +234,7 @@ class Calibrate:
             memory.trim(self.card.parameters)
 
     def _from_readings(self, trainer: TfliteTrainer, signals: Signals) -> dict[str, Any]:
-        with Model(self.model, self.card, module=trainer.module) as model:
+        with open_as_application(self.model, self.card, module=trainer.module) as model:
             machines = calibrate_machines(model, trainer.data.config, self.margin, signals.cancelled)
         if not self.card.is_detector:
             return {"machines": machines}
@@ -232,7 +248,7 @@ class Calibrate:
         # The model then learns these targets instead of its input.
         if holdout.all_targets.size:
             return {}
-        with Model(self.model, self.card, module=_module_of(trainer)) as model:
+        with open_as_application(self.model, self.card, module=_module_of(trainer)) as model:
             return {"anomaly": calibrate_detector(model, holdout, self.margin, signals.cancelled, batches)}
 
 
@@ -247,8 +263,10 @@ class Tune:
     def __call__(self, trainer: Trainer, signals: Signals) -> Tuned | None:
         """Return and raise as `tune`; None if the trainer has no examples for the model."""
         examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
+        if examples is None:
+            return None
         try:
-            return examples and tune(
+            tuned = tune(
                 self.model,
                 self.card,
                 examples,
@@ -257,6 +275,14 @@ class Tune:
                 _module_of(trainer),
                 _batches_of(trainer, self.card),
             )
+            if tuned.file is None or not self.card.runs_written_back:
+                return tuned
+            # Rounding can cost more than the tuning has gained.
+            before, after = (
+                float(measure(each, self.card, examples[1], threads=1, interrupted=signals.cancelled).mean())
+                for each in (self.model, tuned.file)
+            )
+            return replace(tuned, file=None) if worse_by(before, after, self.card.metric) > 0 else tuned
         finally:
             memory.trim(self.card.parameters)
 

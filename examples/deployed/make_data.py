@@ -1,18 +1,27 @@
-"""Write the tutorial's data into the current directory: digits from cameras that have shifted by one pixel."""
+"""Write the tutorial's pictures into the current directory: digits from cameras that have shifted by one pixel."""
 
 from pathlib import Path
 
 import numpy as np
+from PIL import Image
 from sklearn.datasets import load_digits
 
-images, y = load_digits(return_X_y=True)
-x = (images / 16).astype("float32").reshape(-1, 8, 8, 1)
-shifted = np.roll(x, 1, axis=2)
+NAMES = ["zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"]
+
+
+def save(picture: np.ndarray, path: Path) -> None:
+    """Write a PNG file, and create its directory."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Image.fromarray(picture).save(path)
+
+
+values, labels = load_digits(return_X_y=True)
+pictures = np.rint(values * 255 / 16).astype("uint8").reshape(-1, 8, 8)
+Path("labels.txt").write_text("\n".join(NAMES) + "\n")
 
 # The model was trained on the first 600 digits.
-np.savez("samples.npz", x=x[:64])
-Path("cameras").mkdir(exist_ok=True)
-for number in range(5):
-    own = slice(600 + number, 1400, 5)
-    np.savez(f"cameras/camera-{number + 1}.npz", x=shifted[own], y=y[own])
-np.savez("test.npz", x=shifted[1400:], y=y[1400:])
+for number in range(64):
+    save(pictures[number], Path(f"samples/{number}.png"))
+for number in range(600, len(pictures)):
+    directory = f"cameras/camera-{number % 5 + 1}" if number < 1400 else "test"
+    save(np.roll(pictures[number], 1, axis=1), Path(directory, NAMES[labels[number]], f"{number}.png"))

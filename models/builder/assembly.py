@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from fleetfed.models.builder.samples import as_examples, distance
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.attachments import Span
 from fleetfed.shared.model.card import (
     BASE_SIGNATURES,
     SIGNATURES,
@@ -28,6 +29,7 @@ from fleetfed.shared.model.card import (
     file_fields,
 )
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.pixels import Pixels
 from fleetfed.shared.model.table import FLOAT32, write_weights
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.system.files import write_atomic
@@ -37,8 +39,14 @@ DEFAULT_BATCH: Final = 16
 FROZEN_TYPES: Final = ("float32", "float16", "int8")
 ON_DEVICE: Final = "device"
 """The value of the option ``standardize`` that selects `scaled_on_device`."""
+ORIGIN_DROPPED: Final = (
+    "The original's application does not standardize its input, so applications get the trainable file instead."
+)
 _LOSSY: Final = 0.1
 """Relative error of the output that packed weights may cause; 0.01 is usual for int8."""
+
+InputRange = tuple[float | Sequence[float], float | Sequence[float]]
+"""The smallest and the largest value of an input. For a picture, these are black and white, optionally per channel."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,17 +64,38 @@ class BuiltModel:
         write_atomic(path.with_suffix(".card"), self.card.encode())
         return path
 
+    def with_notes(self, *notes: str) -> BuiltModel:
+        """Return the model with further notes."""
+        return replace(self, notes=(*self.notes, *notes))
 
-def check_options(batch: int, frozen: str, input_range: tuple[float, float] | None) -> None:
+    def attach(self, content: bytes) -> tuple[BuiltModel, Span]:
+        """Return the model with some bytes at the end of its file, and their place."""
+        data = self.data + content
+        card = replace(self.card, **file_fields(data, self.card.tensors))
+        return replace(self, data=data, card=card), Span(offset=len(self.data), size=len(content))
+
+
+def check_options(batch: int, frozen: str, input_range: InputRange | None) -> None:
     """Raise `ConfigError` if an option of a build is out of range."""
     if not 1 <= batch <= 4096:
         raise ConfigError(f"`batch` must be between 1 and 4096, not {batch}")
     if frozen not in FROZEN_TYPES:
         raise ConfigError(f"`frozen` must be one of {', '.join(FROZEN_TYPES)}, not {frozen!r}")
-    if input_range is not None and not input_range[0] < input_range[1]:
+    if input_range is not None:
+        _ends_of(input_range)
+
+
+def _ends_of(input_range: InputRange) -> Pixels:
+    try:
+        low, high = np.broadcast_arrays(*(np.array(each, np.float64).ravel() for each in input_range))
+    except (TypeError, ValueError) as error:
         raise ConfigError(
-            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the minimum must be below the maximum"
-        )
+            f"input range {input_range!r} is invalid: expected two numbers, or two lists with one number per channel"
+        ) from error
+    ends = Pixels(black=tuple(low.tolist()), white=tuple(high.tolist()))
+    if not (low.size and np.isfinite([low, high]).all() and (low < high).all()):
+        raise ConfigError(f"input range {ends} is invalid: the minimum must be below the maximum, and both be finite")
+    return ends
 
 
 def check_names(name: str, class_names: Sequence[str], classes: int) -> None:
@@ -81,14 +110,15 @@ def check_names(name: str, class_names: Sequence[str], classes: int) -> None:
         # A device's label 1 means class 1, whatever a class is called.
         if each.strip().isdigit() and int(each) != number:
             raise ConfigError(
-                f"class {number} cannot be named {each!r}, because a numeric name must equal the class index"
+                f"class {number} cannot be named {each!r}, because a numeric name must equal the class index. "
+                f"Use a name such as 'class {each.strip()}', in --label-file or --class-name and in the data"
             )
 
 
 def describe_input(
-    inputs: Sequence[Input], input_range: tuple[float, float] | None, input_unit: str, columns: Sequence[str]
+    inputs: Sequence[Input], input_range: InputRange | None, input_unit: str, columns: Sequence[str]
 ) -> tuple[Input, ...]:
-    """Add what the user says about the first input. Raise `ConfigError` if the columns do not fit."""
+    """Add what the user says about the first input. Raise `ConfigError` if the range or the columns do not fit."""
     first = inputs[0]
     if columns and (len(inputs) > 1 or not first.takes_columns(columns)):
         raise ConfigError(
@@ -96,13 +126,33 @@ def describe_input(
             f"{', '.join(str(each.shape) for each in inputs)}. The model must have a single input, with "
             "one distinct name per value"
         )
-    described = replace(
-        first,
-        range=tuple(map(float, input_range or first.range)),
-        unit=input_unit[:100] or first.unit,
-        columns=tuple(columns) or first.columns,
-    )
+    if input_range is not None:
+        ends = _ends_of(input_range)
+        if len(ends.black) > 1 and not ends.fits(first.shape):
+            raise ConfigError(
+                f"--input-range has {len(ends.black)} channels, but the model's input has the shape {first.shape}. "
+                "Pass one number for each end"
+            )
+        first = replace(first, range=ends.range, pixels=ends if len(ends.black) > 1 else None)
+    described = replace(first, unit=input_unit[:100] or first.unit, columns=tuple(columns) or first.columns)
     return described, *inputs[1:]
+
+
+def describe_model(card: ModelCard, input_range: InputRange | None, class_names: Sequence[str]) -> ModelCard:
+    """Return the card of a built model with the range and the class names that the user gives, if any.
+
+    Raises:
+        ConfigError: they do not fit the model.
+    """
+    if input_range is not None:
+        if not card.inputs or card.rehearsal is not None:
+            raise ConfigError(f"the input range of model {card.name} cannot change. Omit it, or build the model again")
+        card = replace(card, inputs=describe_input(card.inputs, input_range, "", ()))
+    if class_names:
+        check_names(card.name, class_names, card.classes)
+        card = card.with_class_names(class_names)
+        card.check_readable()
+    return card
 
 
 def scaled_on_device(built: BuiltModel) -> BuiltModel:
@@ -118,7 +168,7 @@ def scaled_on_device(built: BuiltModel) -> BuiltModel:
     with Model(built.data, card) as model:
         if model.infer(_random_examples(card)).min() >= 0:
             raise ConfigError(f"{cannot}: it cannot return negative values. Remove the activation of its last layer")
-    return replace(built, card=replace(card, inputs=(replace(first, scaling=Scaling.DEVICE),)))
+    return replace(built, card=replace(card, inputs=(replace(first, scaling=Scaling.DEVICE),), origin=None))
 
 
 def with_default_scaling(built: BuiltModel) -> BuiltModel:

@@ -20,6 +20,7 @@ from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.assembly import (
     DEFAULT_BATCH,
     BuiltModel,
+    InputRange,
     assemble,
     check_names,
     check_options,
@@ -30,14 +31,15 @@ from fleetfed.models.builder.assembly import (
 from fleetfed.models.builder.environment import keras_settings, quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.models.builder.names import valid_name
+from fleetfed.models.builder.pictures import describe_pixels
 from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,
-    Scaling,
     TensorKind,
     file_fields,
     main_output,
 )
+from fleetfed.shared.model.pixels import UNKNOWN
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 if TYPE_CHECKING:
@@ -71,7 +73,7 @@ def build(
     target_shape: Sequence[int] | None = None,
     clip: bool = False,
     frozen: str = "float32",
-    input_range: tuple[float, float] | None = None,
+    input_range: InputRange | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
     standardize: Statistics | Path | None = None,
@@ -93,6 +95,7 @@ def build(
         clip: whether plans may clip gradients. It costs a little at each step.
         frozen: how weights that are not trained are stored: float32, float16 or int8.
         input_range: smallest and largest value that the model is made for; devices reject data in another unit.
+            For pictures, these are the values of black and white, optionally one per channel.
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
@@ -158,6 +161,9 @@ def build(
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = replace(assemble(data, card, flat, frozen), notes=notes)
+    for each in card.inputs:
+        if each.pixel_rule == UNKNOWN and len(each.shape) == 3:
+            tell(f"Note: {describe_pixels(each, 'the model is trained and has no rescaling layer')}")
     return with_default_scaling(built) if standardize is None else built
 
 
@@ -179,15 +185,9 @@ def _card(
     file: FileFields,
     builder: str,
 ) -> ModelCard:
-    from fleetfed.models.builder.scaling import find_scalings
+    from fleetfed.models.builder.scaling import scaled_inputs
 
-    scalings = find_scalings(programs.interface)
-    looked_up = programs.takes_whole_numbers()
-    inputs = []
-    for each, scaling, is_looked_up in zip(programs.interface.inputs, scalings, looked_up, strict=True):
-        if is_looked_up:
-            scaling = Scaling.RAW
-        inputs.append(replace(each, scaling=scaling))
+    inputs = scaled_inputs(programs)
     main = main_output(programs.objective.outputs)
     outputs = []
     for output in programs.objective.outputs:

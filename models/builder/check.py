@@ -30,11 +30,13 @@ class Findings:
         problems: everything that prevents the build, or empty.
         notes: everything that devices do differently from Keras.
         facts: its task and size, by name, for display. It is empty if there are problems.
+        inputs: its inputs as the card will describe them. They are empty if there are problems.
     """
 
     problems: tuple[Problem, ...] = ()
     notes: tuple[str, ...] = ()
     facts: dict[str, Any] = field(default_factory=dict)
+    inputs: tuple[Input, ...] = ()
 
 
 def check(source: str, **hints: Any) -> list[Problem]:
@@ -56,13 +58,15 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
+    from fleetfed.models.builder.scaling import scaled_inputs
     from fleetfed.models.builder.standardize import choose_standardization
 
     try:
         with quiet(), computing_in(model, "float32"):
             programs = trace_model(model, batch=_BATCH, loss=loss, **hints)
             choose_standardization(programs, None)
-            return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs))
+            inputs = tuple(scaled_inputs(programs))
+            return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs), inputs=inputs)
     except CannotBuildError as error:
         return Findings(problems=error.problems)
 
@@ -90,7 +94,7 @@ def findings_of(built: BuiltModel) -> Findings:
     card = built.card
     statistics = sum(card.tensors[each].size for each in card.statistics)
     sizes = {"trained": card.parameters - statistics, "statistics": statistics, "weights_bytes": card.file_bytes}
-    return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes)
+    return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes, inputs=card.inputs)
 
 
 def _describe_task(output: Output) -> str:

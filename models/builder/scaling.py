@@ -6,6 +6,7 @@ It may do that with a layer, a lambda or plain arithmetic. So the model is run u
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any, Final
 
 import keras
@@ -13,7 +14,9 @@ import numpy as np
 import tensorflow as tf
 
 from fleetfed.models.builder.interface import Interface
-from fleetfed.shared.model.card import Scaling
+from fleetfed.models.builder.programs import Programs
+from fleetfed.shared.model.card import Input, Scaling
+from fleetfed.shared.model.pixels import UNIT, UNKNOWN
 
 Tensor = Any
 
@@ -24,6 +27,27 @@ _LEAST_GAIN: Final = 0.25
 _MOST_GAIN: Final = 8.0
 """Gains between these two are those of a model for values around 1; ImageNet's standardization has 4.5."""
 _MOST_OFFSET: Final = 10.0
+
+
+def scaled_inputs(programs: Programs) -> list[Input]:
+    """Return a model's inputs with their scaling. A trained model that does not rescale has an unknown pixel range."""
+    interface = programs.interface
+    is_trained = _has_trained_layer(interface.model)
+    looked_up = programs.takes_whole_numbers()
+    inputs = []
+    for each, scaling, is_looked_up in zip(interface.inputs, find_scalings(interface), looked_up, strict=True):
+        described = replace(each, scaling=Scaling.RAW if is_looked_up else scaling)
+        if is_trained and described.pixel_rule == UNIT:
+            described = replace(described, pixels=UNKNOWN)
+        inputs.append(described)
+    return inputs
+
+
+def _has_trained_layer(model: Any) -> bool:
+    """Return whether any layer has left its initial state, as a pretrained base under a new head has."""
+    offsets = (np.asarray(each) for each in model.weights if each.name in ("bias", "beta", "moving_mean"))
+    # An LSTM's bias starts with two different values.
+    return any(len(np.unique(each)) > 2 for each in offsets)
 
 
 def find_scalings(interface: Interface) -> list[Scaling]:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.models.export.standardization import restore, standardize
@@ -14,6 +13,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.ordinary import quantized, real_values
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.wire.metric import Metric, Score
 
@@ -80,23 +80,3 @@ def predict(file: bytes, x: Array) -> Array:
         results.append(runner(**fed))
     outputs = {name: real_values(np.concatenate([each[name] for each in results]), details[name]) for name in details}
     return join(outputs) if len(outputs) > 1 else next(iter(outputs.values()))
-
-
-def quantized(values: Array, detail: dict[str, Any]) -> Array:
-    """Return real values as a tensor with these details of the interpreter stores them."""
-    scale, zero = detail["quantization"]
-    if not scale:
-        return np.asarray(values, detail["dtype"])
-    limits = np.iinfo(detail["dtype"])
-    whole: Array = np.clip(np.rint(values / scale) + zero, limits.min, limits.max).astype(detail["dtype"])
-    return whole
-
-
-def real_values(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
-    """Undo `quantized`."""
-    scale, zero = detail["quantization"]
-    real: NDArray[np.float32] = values.astype(np.float32)
-    if scale:
-        real -= np.float32(zero)
-        real *= np.float32(scale)
-    return real

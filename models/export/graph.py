@@ -10,6 +10,7 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
+from fleetfed.shared.model.flatbuffer import address_of
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 Operator = schema.BuiltinOperator
@@ -150,11 +151,6 @@ def constants(data: bytes) -> tuple[TensorSlot, ...]:
         TensorSlot(name=f"constant_{number:03}", shape=found[offset], dtype=FLOAT32, offset=offset)
         for number, offset in enumerate(sorted(found))
     )
-
-
-def address_of(values: NDArray[Any]) -> int:
-    """Return where an array begins in memory, which shows the place in a file of which it is a view."""
-    return int(values.__array_interface__["data"][0])
 
 
 class _AlignedBuffer(schema.BufferT):  # type: ignore[misc]

@@ -70,9 +70,8 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
         data: that file.
         card: the card of the file that it was made from.
     """
-    return replace(
-        card, kinds=(), clips=False, features=None, signatures=INFERENCE, **file_fields(data, constants(data))
-    )
+    without_training = replace(card, kinds=(), clips=False, features=None, origin=None, rehearsal=None)
+    return replace(without_training, signatures=INFERENCE, **file_fields(data, constants(data)))
 
 
 def _keep(model: Any, signature: Any) -> None:

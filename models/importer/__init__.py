@@ -8,6 +8,8 @@
 4. `trainable` makes a `program` whose forward pass is a `replay` of the operators by their `rules`.
 5. `signatures` writes the program with its `objective` and its `training` step. `autodiff` derives the gradients.
 6. `verify` compares the result with the original, and its gradient with a difference quotient.
+7. `origin` attaches the original file, and `rehearsal` the examples if the user wants that.
 
-`write_back` puts trained weights into the original file again.
+`description` adds the `pixel_range` and the class names, from the options or the file's `metadata`.
+`fleetfed.shared.model.write_back` puts trained weights into the original file again.
 """

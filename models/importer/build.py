@@ -9,29 +9,31 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.assembly import BuiltModel, assemble, check_names, describe_input
+from fleetfed.models.builder.assembly import BuiltModel, assemble
 from fleetfed.models.builder.problems import CannotBuildError
 from fleetfed.models.importer import head, normalization, verify
+from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
-from fleetfed.models.importer.interface import End, describe_inputs, describe_outputs
+from fleetfed.models.importer.interface import describe_outputs
 from fleetfed.models.importer.layers import find_layers, looks_untrained
 from fleetfed.models.importer.network import Network, read_network
-from fleetfed.models.importer.notes import notes_on_interface, notes_on_training
+from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.origin import METADATA_NAME, Origin
+from fleetfed.models.importer.origin import RELEASES_TRAINABLE, attach_original
 from fleetfed.models.importer.original import Original, settled
 from fleetfed.models.importer.program import Program
+from fleetfed.models.importer.rehearsal import attach_examples
 from fleetfed.models.importer.signatures import write_program
 from fleetfed.models.importer.support import choose_outputs, find_problems
 from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import Input, ModelCard, Task, main_output
+from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 1
+VERSION: Final = 2
 """Of the importer: raised whenever it would build another file from the same original."""
 _FINE_TUNING_RATE: Final = 1e-4
 _TRAINING_RATE: Final = 1e-3
@@ -52,20 +54,24 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     original = choose_outputs(read_network(data), options.outputs)
     if problems := find_problems(original):
         raise CannotBuildError(options.name, problems)
-    inputs = _inputs(original, options)
+    is_trained = not looks_untrained(original, find_layers(original))
+    described = Description(data, original, options)
+    inputs = described.inputs(is_trained=is_trained)
+    examples = None
     notes_on_examples: list[str] = []
     if options.examples is None:
         x = random_examples(inputs, options.batch)
     else:
-        x, notes_on_examples = read_examples(options.examples, inputs)
+        examples, notes_on_examples = read_examples(options.examples, inputs)
+        x, _ = examples.batch(np.arange(len(examples)))
     original, runs = _run(data, original, by_input(x[:_COMPARED], inputs))
 
     network = _with_head(original, options)
-    ends = _outputs(network, options)
+    ends = described.outputs(network)
     layers = find_layers(network)[-options.last_layers :]
     if not layers:
         raise ConfigError("it has no weights to train. Choose a later tensor with --output")
-    is_fine_tuned = len(layers) > 1 and not looks_untrained(original, find_layers(original))
+    is_fine_tuned = len(layers) > 1 and is_trained
     new_tensors = range(len(original.tensors), len(network.tensors))
     gains = dict.fromkeys(new_tensors, _NEW_HEAD_GAIN if is_fine_tuned else 1.0)
     normalizations = {}
@@ -73,38 +79,33 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         normalizations = normalization.restore(network, layers[:-1], by_input(x, inputs))
     trainable = Trainable(network, inputs, ends, layers, normalizations=normalizations, gains=gains)
 
-    origin = Origin(
-        sha256=hashlib.sha256(data).digest(),
-        outputs=tuple(original.outputs.values()),
-        returned=tuple(end.tensor for end in ends),
-        has_new_head=options.has_new_head,
-    )
-    program = trainable.program()
-    file, card = _write(program, origin, options, _FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
+    program = replace(trainable.program(), rehearses=options.rehearse)
+    file, card = _write(program, data, options, _FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
     batch = x[np.arange(options.batch) % len(x)]
     built = assemble(file, card, program.first_weights(), "float32")
     with Model(built.data, card) as model:
-        agreement = verify.verify_scores(model, original, [] if options.has_new_head else ends, batch, runs)
+        agreement = verify.verify_scores(model, original, [] if options.has_new_head else ends, x, runs)
         slope = verify.verify_gradient(model, batch)
     if options.frozen != "float32":
         built = assemble(file, card, program.first_weights(), options.frozen, batch)
-    notes = [
+    built = built.with_notes(
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
         *notes_on_interface(network, ends, card, options),
+        *described.notes,
         *notes_on_examples,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
-    ]
-    return replace(built, notes=tuple(notes))
-
-
-def _inputs(network: Network, options: ImportOptions) -> tuple[Input, ...]:
-    """Describe the inputs as the card will, so that examples are read as devices read them."""
-    inputs = describe_inputs(network)
-    if options.card is not None and len(options.card.inputs) == len(inputs):
-        known = {each.name: each for each in options.card.inputs}
-        inputs = tuple(known[name] for name in network.inputs)
-    return describe_input(inputs, options.input_range, options.input_unit, options.columns)
+    )
+    if options.has_new_head:
+        built = built.with_notes(f"The new head does not fit the original file. {RELEASES_TRAINABLE}")
+    else:
+        built = attach_original(built, data, original, layers, ends)
+    if options.rehearse and examples is not None:
+        built = attach_examples(built, examples, data, original)
+    elif is_trained and not options.classes:
+        built = built.with_notes(note_on_forgetting(card))
+    built.card.check_readable()
+    return built
 
 
 def _run(data: bytes, network: Network, examples: Sequence[Sequence[Array]]) -> tuple[Network, list[dict[int, Array]]]:
@@ -135,24 +136,12 @@ def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
     return any(end.output.autoencodes for end in describe_outputs(network, options.task, None))
 
 
-def _outputs(network: Network, options: ImportOptions) -> list[End]:
-    task, class_names = options.task, tuple(options.class_names)
-    card = options.card
-    if card is not None and len(card.outputs) == 1 and card.classes and not (options.has_new_head or options.outputs):
-        task, class_names = task or card.task, class_names or card.class_names
-    ends = describe_outputs(network, task, options.y)
-    main = main_output([end.output for end in ends])
-    check_names(options.name, class_names, main.classes)
-    named = replace(main, class_names=class_names)
-    return [replace(end, output=named) if end.output is main else end for end in ends]
-
-
-def _write(program: Program, origin: Origin, options: ImportOptions, rate: float) -> tuple[bytes, ModelCard]:
+def _write(program: Program, original: bytes, options: ImportOptions, rate: float) -> tuple[bytes, ModelCard]:
     return write_program(
         program,
         batch=options.batch,
         clip=options.clip,
-        metadata={METADATA_NAME: origin.encode()},
+        metadata={"fleetfed_import": hashlib.sha256(original).digest()},
         name=options.name,
         builder=f"fleetfed importer {VERSION}",
         optimizer=OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=rate),

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.targets import UNUSED_LABELS
 from fleetfed.shared.model.arrays import Array, join, part_of
+from fleetfed.shared.model.attachments import MOST_EXAMPLES
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import INT32
 
-_MOST_EXAMPLES: Final = 256
 
-
-def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Array, list[str]]:
-    """Read examples as a device does. Return at most 256 of them as `Model` takes them, and notes on odd values.
+def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[str]]:
+    """Read examples as a device does. Return at most 256 of them in random order, and notes on odd values.
 
     Args:
         source: a path or arrays, in any format that devices read. Targets are not needed.
@@ -25,10 +28,6 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Array, list[str
     Raises:
         ConfigError: the examples cannot be read, or do not fit the inputs.
     """
-    from fleetfed.shared.data import dataset
-    from fleetfed.shared.data.config import DataConfig
-    from fleetfed.shared.data.targets import UNUSED_LABELS
-
     unused = Output(shape=(), task=Task.NONE)
     card = ModelCard(
         name="",
@@ -45,8 +44,8 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Array, list[str
         data = dataset.load(DataConfig(path=Path(source)), card)
     else:
         data = dataset.load(DataConfig(), card, arrays=source)
-    x = data.batch(np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES])[0]
-    return x, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS]
+    chosen = data.take(np.random.default_rng(0).permutation(len(data))[:MOST_EXAMPLES])
+    return chosen, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS]
 
 
 def random_examples(inputs: Sequence[Input], count: int) -> Array:

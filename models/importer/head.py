@@ -10,9 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.importer.interface import SQUASHES, last_operator
-from fleetfed.models.importer.network import ABSENT, Network, Node, Stored
+from fleetfed.models.importer.network import ABSENT, Network, Node
 from fleetfed.models.importer.rules.shapes import PASSING
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.stored import Stored
 
 _PER_CLASS: Final = PASSING | {"MEAN", "AVERAGE_POOL_2D", "RESIZE_BILINEAR", "RESIZE_NEAREST_NEIGHBOR"}
 """The operators that can follow a head, because they treat any number of classes alike."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,9 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
+from fleetfed.shared.model.write_back import BIAS, KERNEL, filter_gains
 
-KERNEL: Final = "kernel"
-BIAS: Final = "bias"
 _GATES: Final = ("input", "forget", "cell", "output")
 _ROLES: Final[dict[str, dict[str, int]]] = {
     "BATCH_MATMUL": {"left": 0, "right": 1},
@@ -57,9 +55,10 @@ class Layer:
         """Return the tensor that its first operator has in a role, trained or not."""
         return self.nodes[0].input(_ROLES[self.nodes[0].kind][role])
 
-    def filter_axes(self, kernel: NDArray[np.float32]) -> tuple[int, ...]:
-        """Return the axes of its kernel over which one filter extends."""
-        return (0, 1, 2) if self.nodes[0].kind == "DEPTHWISE_CONV_2D" else tuple(range(1, kernel.ndim))
+    @property
+    def is_depthwise(self) -> bool:
+        """Whether the last axis of its kernel indexes the filters."""
+        return self.nodes[0].kind == "DEPTHWISE_CONV_2D"
 
 
 def find_layers(network: Network) -> list[Layer]:
@@ -116,20 +115,11 @@ def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]])
 
 
 def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
-    """Return the factor by which a weight is divided for training: the length of each filter of a kernel, else 1.
-
-    A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
-    more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
-    machine computes the same ones. `write_back` computes them again, so this rule must never change.
-    """
+    """Return the factor by which a weight is divided for training: `filter_gains` for a kernel, else 1."""
     kernel = network.values(layer.weights[role])
     if role != KERNEL or kernel is None:
         return np.ones((), np.float32)
-    lengths = np.sqrt(np.square(kernel, dtype=np.float64).sum(layer.filter_axes(kernel), keepdims=True))
-    # A dead filter can come back to life.
-    lengths = np.maximum(lengths, max(np.median(lengths) / 10, 1e-6))
-    gains: NDArray[np.float32] = np.ldexp(np.float32(1), np.frexp(lengths / math.sqrt(2))[1])
-    return gains
+    return filter_gains(kernel, is_depthwise=layer.is_depthwise)
 
 
 def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:

@@ -13,8 +13,10 @@ from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
 from fleetfed.models.builder.flatfile import kind_of, needed_operators
-from fleetfed.models.export.graph import address_of, parse
+from fleetfed.models.export.graph import parse
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.flatbuffer import address_of
+from fleetfed.shared.model.stored import Grid, Stored, make_grid
 
 LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
 ABSENT: Final = -1
@@ -28,51 +30,6 @@ _DTYPES: Final = {
 _UNKNOWN: Final = np.dtype(object)
 _MOST_ENTRIES: Final = 200_000
 """Of tensors and operators. The parser would otherwise follow millions of references to the same few bytes."""
-
-
-@dataclass(frozen=True, slots=True)
-class Grid:
-    """The quantization of a tensor: ``real = (stored - zero) * scale``. Both arrays broadcast against the tensor."""
-
-    scale: NDArray[np.float32]
-    zero: NDArray[np.int64]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stored:
-    """One tensor of the file.
-
-    Attributes:
-        name: its name, for messages.
-        shape: its shape for one call of the model.
-        dtype: its type; ``object`` for one that cannot be read, such as strings, int4 or a sparse constant.
-        raw: the stored values of a constant, as a view of the file; None for other tensors.
-        grid: its quantization, or None.
-        is_own: whether it is a constant that shares neither its bytes nor its scales with another tensor.
-        is_resizable: whether an application chooses the length of an axis other than the first.
-    """
-
-    name: str
-    shape: tuple[int, ...]
-    dtype: np.dtype[Any] = field(default_factory=lambda: np.dtype(np.float32))
-    raw: NDArray[Any] | None = None
-    grid: Grid | None = None
-    is_own: bool = False
-    is_resizable: bool = False
-
-    @property
-    def is_real(self) -> bool:
-        """Whether it holds real numbers, and not indices or truth values."""
-        return self.dtype.kind == "f" or self.grid is not None
-
-    @property
-    def limits(self) -> tuple[float, float]:
-        """The smallest and the largest real value that it can hold."""
-        if self.grid is None:
-            return -np.inf, np.inf
-        integers = np.iinfo(self.dtype)
-        low, high = ((end - self.grid.zero) * self.grid.scale for end in (integers.min, integers.max))
-        return float(low.min()), float(high.max())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,9 +62,7 @@ class Network:
         stored = self.tensors[tensor]
         if tensor == ABSENT or stored.raw is None:
             return None
-        if stored.grid is not None:
-            return np.asarray((stored.raw - stored.grid.zero) * stored.grid.scale, np.float32)
-        return stored.raw.astype(np.float32) if stored.is_real else stored.raw
+        return stored.values()
 
     def is_constant(self, tensor: int) -> bool:
         """Return whether the file holds a tensor's values."""
@@ -213,17 +168,10 @@ def _stored(model: Any, number: int, tensor: Any) -> Stored:
 
 
 def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
-    # Some converters write a scale of 0 for a tensor that is not quantized.
-    if quantization is None or not np.any(quantization.scale):
+    if quantization is None or quantization.scale is None:
         return None
-    sizes = [1] * len(shape)
-    if len(quantization.scale) > 1:
-        # Old converters give a bias the axis of its kernel.
-        axis = min(quantization.quantizedDimension, len(shape) - 1)
-        sizes[axis] = shape[axis]
-    if not (np.isfinite(quantization.scale) & (quantization.scale >= 0)).all():
-        raise ValueError("a quantization scale is negative or not finite")
-    return Grid(quantization.scale.reshape(sizes), np.resize(quantization.zeroPoint, sizes))
+    zero = np.zeros(1, np.int64) if quantization.zeroPoint is None else quantization.zeroPoint
+    return make_grid(quantization.scale, zero, quantization.quantizedDimension, shape)
 
 
 def _with_owners(tensors: Sequence[Stored]) -> list[Stored]:

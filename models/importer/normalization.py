@@ -1,9 +1,9 @@
-"""Restore the batch normalization that a converter has folded into convolutions, and fold it again."""
+"""Restore the batch normalization that a converter has folded into convolutions. `write_back` folds it again."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -11,15 +11,14 @@ from numpy.typing import NDArray
 
 from fleetfed.models.importer.autodiff.graph import File, Graph
 from fleetfed.models.importer.autodiff.tensor import Tensor
-from fleetfed.models.importer.layers import BIAS, KERNEL, Layer
+from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network, Node
-from fleetfed.models.importer.program import EPSILON, NORMALIZATION, Weight
+from fleetfed.models.importer.program import Weight
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.runtime import make_interpreter
-
-Floats = NDArray[np.float32]
+from fleetfed.shared.model.write_back import BIAS, EPSILON, KERNEL
 
 
 def can_normalize(network: Network, layer: Layer) -> bool:
@@ -78,10 +77,3 @@ def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
     replay.compute(layer.nodes[0].outputs[0] for layer in layers)
     graph.add_signature("measure", list(graph.inputs), measured)
     return make_interpreter(model_content=file.encode()).get_signature_runner()
-
-
-def fold(layer: Layer, kernel: Floats, bias: Floats, weights: Mapping[str, Floats]) -> tuple[Floats, Floats]:
-    """Return the kernel and the bias that compute a layer together with its normalization in ``weights``."""
-    gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"] for role in NORMALIZATION)
-    factor = gamma / np.sqrt(variance + np.float32(EPSILON))
-    return kernel * np.expand_dims(factor, layer.filter_axes(kernel)), (bias - mean) * factor + beta

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from fleetfed.models.importer.interface import End, last_operator
-from fleetfed.models.importer.layers import BIAS, KERNEL, Layer
+from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.normalization import can_normalize
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.write_back import BIAS, KERNEL
 
 
 def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard) -> Iterator[str]:
@@ -38,17 +39,9 @@ def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard
 def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, options: ImportOptions) -> Iterator[str]:
     """Yield notes on the values that the model takes and returns."""
     for each, number in zip(card.inputs, network.inputs.values(), strict=True):
-        is_image = len(each.shape) == 3 and each.shape[-1] in (1, 3)
         if network.tensors[number].grid is not None:
-            note = f"Input {each.name} takes unquantized values from {each.range[0]:.4g} to {each.range[1]:.4g}."
-            if is_image and -4 < each.range[0] < -0.25:
-                note += " Devices scale pixels to 0 to 1, so center them in data.processing."
-            yield note
-        elif is_image and not each.range:
-            yield (
-                f"The file does not give the range of input {each.name}, so devices scale bytes to 0 to 1. If the "
-                "model takes 0 to 255, set --input-range 0 255."
-            )
+            low, high = network.tensors[number].limits
+            yield f"Input {each.name} takes unquantized values from {low:.4g} to {high:.4g}."
     for end in ends:
         output, stored = end.output, network.tensors[end.tensor]
         if output.autoencodes:
@@ -60,7 +53,17 @@ def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, o
         last = last_operator(network, end.tensor)
         if not output.classes and last is not None and network.tensors[last.outputs[0]].grid is not None:
             low, high = network.tensors[last.outputs[0]].limits
-            yield f"The original file, and so `model export --into`, limits {stored.name!r} to {low:.4g} to {high:.4g}."
+            yield f"The original file, and so every release, limits {stored.name!r} to {low:.4g} to {high:.4g}."
+
+
+def note_on_forgetting(card: ModelCard) -> str:
+    """Return what a trained model can lose without rehearsal."""
+    if not card.can_rehearse:
+        return "The model can forget inputs that the devices do not see, and their scores do not show that."
+    return (
+        "The model can forget classes that the devices do not see, and their scores do not show that. To prevent most "
+        "of it, build it with --examples and --rehearse."
+    )
 
 
 def _layers(count: int) -> str:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from fleetfed.models.importer.autodiff import functions as f
 from fleetfed.models.importer.autodiff.graph import Graph, options
 from fleetfed.models.importer.autodiff.products import one_hot
 from fleetfed.models.importer.autodiff.tensor import Tensor, total
 from fleetfed.models.importer.program import Program
+from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric
+
+_TEMPERATURE: Final = 4.0
+"""Softens a rehearsal's targets, so that one example also preserves the scores of the classes that it is not."""
 
 
 class Objective:
@@ -64,6 +69,22 @@ class Objective:
         (output,) = self._outputs
         metric = _means(_metric(output, scores[0], self._targets[output.name]))
         return {"loss": scalar_sum(weighted), "score": scalar_sum(metric * f.step(self.weights))}
+
+
+def rehearsal_losses(output: Output, scores: Tensor) -> tuple[Tensor, Tensor]:
+    """Add the inputs for rehearsal to a graph. Return each example's loss against the original, and `IS_REHEARSED`.
+
+    Both have the shape (n,). The loss is that of Hinton et al. 2015, "Distilling the Knowledge in a Neural Network".
+    """
+    graph = scores.graph
+    original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS, output.shape, batched=True)) * (1 / _TEMPERATURE)
+    is_rehearsed = Tensor.of(graph, graph.input(IS_REHEARSED, (), batched=True))
+    softened = scores * (1 / _TEMPERATURE)
+    if _is_binary(output):
+        loss = f.softplus(softened) - softened * f.sigmoid(original)
+    else:
+        loss = -total(f.log_softmax(softened) * f.softmax(original), [-1])
+    return _means(loss) * _TEMPERATURE**2, is_rehearsed
 
 
 def scalar_sum(vector: Tensor) -> Tensor:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from fleetfed.models.builder.assembly import DEFAULT_BATCH, check_options
+from fleetfed.models.builder.assembly import DEFAULT_BATCH, InputRange, check_options
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 
@@ -21,6 +22,8 @@ class ImportOptions:
     Attributes:
         examples: inputs like those that the model was trained on, as a path or as arrays. They restore batch
             normalization. None if there are none.
+        rehearse: whether the examples go into the trainable file, so that devices rehearse them.
+        nearby_labels: a label file that names the classes if nothing else does, or None.
         last_layers: how many layers at the end learn; 0 for all.
         classes: the number of classes of a new head; 0 to keep the head.
         add_classes: the number of classes to append to the head, whose weights stay.
@@ -35,6 +38,8 @@ class ImportOptions:
 
     name: str
     examples: Any = None
+    rehearse: bool = False
+    nearby_labels: Path | None = None
     last_layers: int = 0
     classes: int = 0
     add_classes: int = 0
@@ -46,7 +51,7 @@ class ImportOptions:
     y: Any = None
     clip: bool = False
     frozen: str = "float32"
-    input_range: tuple[float, float] | None = None
+    input_range: InputRange | None = None
     input_unit: str = ""
     columns: Sequence[str] = ()
 
@@ -62,6 +67,10 @@ class ImportOptions:
             raise ConfigError(f"`add_classes` must be between 0 and {_MOST_CLASSES:,}, not {self.add_classes}")
         if self.classes and self.add_classes:
             raise ConfigError("`classes` replaces the head and `add_classes` keeps it. Use only one of them")
+        if self.rehearse and self.examples is None:
+            raise ConfigError("`rehearse` needs `examples`. Pass inputs like the model's original training data")
+        if self.rehearse and self.classes:
+            raise ConfigError("`classes` replaces the head, so the original's answers do not apply. Omit `rehearse`")
         if self.has_new_head and self.task in (Task.REGRESSION, Task.RECONSTRUCTION):
             raise ConfigError(f"a head with classes cannot have the task {self.task}. Omit `task`")
 

@@ -1,44 +1,84 @@
-"""The record in an imported file that says which file it was made from."""
+"""Attach the original file to its trainable model, so that devices can write the weights back."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Annotated, Final
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
 
-from ai_edge_litert import schema_py_generated as schema
+from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.importer.interface import End
+from fleetfed.models.importer.layers import Layer
+from fleetfed.models.importer.network import ABSENT, Network, parse_original
+from fleetfed.shared.model.attachments import Origin, OriginLayer
+from fleetfed.shared.model.flatbuffer import address_of
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.probe import random_examples
+from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.model.write_back import BIAS, KERNEL, hash_weights, write_back
+from fleetfed.shared.system.output import format_size
 
-from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire import codec
-
-METADATA_NAME: Final = "fleetfed_import"
-_MOST_BYTES: Final = 1024
+RELEASES_TRAINABLE: Final = (
+    "So applications on devices get the trainable float32 file, not the original's form, and must be adapted to it."
+)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Origin:
-    """How a model was imported. It is part of the file's graph, so the card's hash covers it.
+def attach_original(
+    built: BuiltModel, data: bytes, network: Network, layers: Sequence[Layer], ends: Sequence[End]
+) -> BuiltModel:
+    """Return a model that carries its original if it can be written back, with notes on what applications get.
 
-    Attributes:
-        sha256: the hash of the original file.
-        outputs: the numbers of the original's tensors up to which it was imported.
-        returned: the numbers of those that inference returns.
-        has_new_head: whether the last layer was replaced or got more classes.
+    Args:
+        built: the trainable model, with its first weights.
+        data: the original file.
+        network: the imported part of it, whose constants are views of ``data``.
+        layers: the layers that learn.
+        ends: the outputs.
+
+    Raises:
+        ConfigError: the original's tensors overlap.
     """
+    if _shares_weights(data, network, layers):
+        return built.with_notes(f"Another subgraph of the file uses the trained weights too. {RELEASES_TRAINABLE}")
+    built, span = built.attach(data)
+    origin = Origin(
+        file=span,
+        first_weights=hash_weights(read_weights(built.data, built.card.table)),
+        layers=tuple(place_of(network, layer) for layer in layers),
+        inputs=tuple(network.inputs.values()),
+        outputs=tuple(end.tensor for end in ends),
+        is_runnable=True,
+    )
+    card = replace(built.card, origin=origin)
+    notes = [f"Applications on devices get the original file ({format_size(len(data))}) with the trained weights."]
+    if any(each.grid is not None and each.raw is None for each in network.tensors):
+        notes[0] += " For an Edge TPU, each release must be compiled again."
+    written = write_back(built.data, card)
+    try:
+        OrdinaryModel(written.data, card).infer(random_examples(card, 1))
+    except (ValueError, RuntimeError) as error:
+        card = replace(card, origin=replace(origin, is_runnable=False))
+        notes.append(
+            f"A plain runtime cannot run the whole file ({str(error)[:100]!r}). So release checks and CurrentModel run "
+            "the trainable file instead."
+        )
+    return replace(built, card=card).with_notes(*notes)
 
-    sha256: Annotated[bytes, Length(32, 32)]
-    outputs: Annotated[tuple[Annotated[int, Range(0, 1 << 24)], ...], Length(1, 16)]
-    returned: Annotated[tuple[Annotated[int, Range(0, 1 << 24)], ...], Length(1, 16)]
-    has_new_head: bool = False
 
-    def encode(self) -> bytes:
-        """Return the content of the metadata entry."""
-        return codec.encode(self)
+def place_of(network: Network, layer: Layer) -> OriginLayer:
+    """Return what the write-back must know about a layer."""
+    bias = layer.input(BIAS) if KERNEL in layer.weights else ABSENT
+    has_integer_bias = bias != ABSENT and network.tensors[bias].grid is not None
+    # Such a bias has the kernel's scale times the input's. If it belongs to other operators too, the kernel is clipped.
+    keeps_scales = has_integer_bias and (BIAS not in layer.weights or len(layer.nodes) > 1)
+    return OriginLayer(
+        name=layer.name, weights=layer.weights, is_depthwise=layer.is_depthwise, keeps_scales=keeps_scales
+    )
 
-    @classmethod
-    def of(cls, file: bytes) -> Origin | None:
-        """Return the origin of a trainable .tflite, or None if it was not imported."""
-        root = schema.Model.GetRootAsModel(file, 0)
-        for entry in map(root.Metadata, range(root.MetadataLength())):
-            if entry.Name() == METADATA_NAME.encode():
-                return codec.decode(cls, root.Buffers(entry.Buffer()).DataAsNumpy().tobytes(), limit=_MOST_BYTES)
-        return None
+
+def _shares_weights(data: bytes, network: Network, layers: Sequence[Layer]) -> bool:
+    model = parse_original(data)
+    others = [model.buffers[tensor.buffer].data for graph in model.subgraphs[1:] for tensor in graph.tensors or ()]
+    trained = [network.tensors[number].raw for layer in layers for number in layer.weights.values()]
+    addresses = {address_of(each) for each in others if each is not None}
+    return any(address_of(each) in addresses for each in trained if each is not None)

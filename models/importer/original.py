@@ -9,11 +9,12 @@ from typing import Any
 import numpy as np
 
 from fleetfed.models.builder.flatfile import needed_operators
-from fleetfed.models.export.compare import quantized, real_values
 from fleetfed.models.export.graph import encode
 from fleetfed.models.importer.network import Network, parse_original
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.ordinary import OrdinaryModel, quantized, real_values
 from fleetfed.shared.model.runtime import make_interpreter
 
 
@@ -57,6 +58,18 @@ class Original:
         if values.dtype.kind == "c":
             return np.stack([values.real, values.imag], -1)
         return real_values(values, detail) if detail["quantization"][0] else values
+
+
+def predict(file: bytes, card: ModelCard, x: Array) -> Array:
+    """Return the outputs of an original or written-back file, as `Model.infer` returns those of the trainable one."""
+    assert card.origin is not None
+    origin = card.origin
+    if not origin.is_runnable:
+        file = _shortened(file, list(origin.inputs), list(origin.outputs))
+    try:
+        return OrdinaryModel(file, card).infer(x)
+    except (ValueError, RuntimeError) as error:
+        raise _rejected(error) from error
 
 
 def settled(network: Network, computed: dict[int, Array], varying: Collection[int]) -> Network:

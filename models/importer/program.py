@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,11 +12,7 @@ from fleetfed.models.importer.autodiff.functions import rsqrt, square
 from fleetfed.models.importer.autodiff.graph import Graph
 from fleetfed.models.importer.autodiff.tensor import Tensor
 from fleetfed.shared.model.card import Input, Output, TensorKind
-
-EPSILON: Final = 1e-3
-"""Of batch normalization, as in Keras."""
-NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
-"""The roles of a batch normalization's weights."""
+from fleetfed.shared.model.write_back import EPSILON, NORMALIZATION
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +83,7 @@ class Program:
             the output has probabilities. With a base, it may be given `FEATURES` and `Base.inputs` instead.
         base: the frozen base, or None.
         distance: maps the differences between a regression's scores and its targets to their losses.
+        rehearses: whether a training step can take the original's logits as targets.
     """
 
     inputs: tuple[Input, ...]
@@ -96,6 +92,7 @@ class Program:
     forward: Forward
     base: Base | None = None
     distance: Callable[[Tensor], Tensor] = square
+    rehearses: bool = False
 
     def first_weights(self) -> NDArray[np.float32]:
         """Return the first values of all weights as a flat vector."""

@@ -11,9 +11,10 @@ from numpy.typing import NDArray
 
 from fleetfed.models.builder.assembly import with_base
 from fleetfed.models.builder.sentinels import with_sentinels
+from fleetfed.models.importer.autodiff.functions import step
 from fleetfed.models.importer.autodiff.graph import File, Graph
-from fleetfed.models.importer.autodiff.tensor import Tensor, backward
-from fleetfed.models.importer.objective import Objective, as_output, scalar_sum
+from fleetfed.models.importer.autodiff.tensor import Tensor, backward, total
+from fleetfed.models.importer.objective import Objective, as_output, rehearsal_losses, scalar_sum
 from fleetfed.models.importer.program import Program, Variables
 from fleetfed.models.importer.training import ADAM, SGD, TrainingVariables
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -106,9 +107,17 @@ def _add_training(program: Program, graph: Graph, clip: bool) -> None:
     feeds = _feeds(program, graph, after_base=True)
     objective = Objective(program, graph)
     variables = TrainingVariables(graph, program.weights, objective.weights, clip=clip)
-    losses = objective.losses(program.forward(variables, feeds))
+    scores = program.forward(variables, feeds)
+    losses = objective.losses(scores)
     shares = objective.weights * variables.real_share
-    backward(losses, shares)
+    if program.rehearses:
+        distilled, is_rehearsed = rehearsal_losses(program.outputs[0], scores[0])
+        is_own = 1.0 - is_rehearsed
+        backward(losses * is_own + distilled * is_rehearsed, shares)
+        # The reported loss is that of the device's own examples.
+        shares = objective.weights * is_own / total(step(objective.weights) * is_own, [0])
+    else:
+        backward(losses, shares)
     results = {"loss": scalar_sum(losses * shares).value}
     graph.add_signature(
         SGD, [each for each in graph.inputs if each not in ADAM_CONSTANTS], results, variables.effects[SGD]

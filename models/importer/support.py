@@ -7,6 +7,7 @@ from typing import Final
 
 from fleetfed.models.builder.problems import Problem
 from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
+from fleetfed.models.importer.object_detectors import name_object_detector
 from fleetfed.models.importer.rules import RULES
 from fleetfed.models.importer.rules.spectra import COMPLEX
 from fleetfed.shared.errors import ConfigError
@@ -14,6 +15,7 @@ from fleetfed.shared.errors import ConfigError
 _STATEFUL: Final = frozenset({"READ_VARIABLE", "SVDF", "RNN", "LSTM", "CIRCULAR_BUFFER"})
 _CONTROL_FLOW: Final = frozenset({"WHILE", "IF"})
 _RANDOM: Final = frozenset({"RANDOM_UNIFORM", "RANDOM_STANDARD_NORMAL", "MULTINOMIAL"})
+_EDGE_TPU: Final = "edgetpu-custom-op"
 _MOST_LISTED: Final = 8
 
 
@@ -43,6 +45,12 @@ def choose_outputs(network: Network, wanted: Sequence[str]) -> Network:
 
 def find_problems(network: Network) -> list[Problem]:
     """Return what prevents training a network, with one problem for each kind of operator."""
+    if any(node.kind == _EDGE_TPU for node in network.nodes):
+        instead = "import the file from before edgetpu_compiler, and compile each release again"
+        return [Problem("it is compiled for the Edge TPU, which hides its weights", instead)]
+    if kind := name_object_detector(network):
+        instead = "train a classifier instead. To reuse this file's backbone for one, pass --output and --classes"
+        return [Problem(f"it is an object detector ({kind}), and FleetFed has no loss for boxes", instead)]
     problems = list(_interface_problems(network))
     first_of_kind: dict[str, Node] = {}
     for node in _unsupported(network):

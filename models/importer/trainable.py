@@ -14,12 +14,13 @@ from fleetfed.models.importer.autodiff.graph import Graph
 from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis
 from fleetfed.models.importer.autodiff.tensor import Tensor
 from fleetfed.models.importer.interface import End, last_operator
-from fleetfed.models.importer.layers import BIAS, Layer, gain_of
+from fleetfed.models.importer.layers import Layer, gain_of
 from fleetfed.models.importer.network import LSTM, Network, Node
-from fleetfed.models.importer.program import NORMALIZATION, Base, Program, Variables, Weight
+from fleetfed.models.importer.program import Base, Program, Variables, Weight
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import FEATURES, Input, Task
+from fleetfed.shared.model.write_back import BIAS, NORMALIZATION
 
 _PRODUCTS: Final = frozenset({"CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", LSTM})
 

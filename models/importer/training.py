@@ -9,9 +9,10 @@ from typing import Any, Final
 from fleetfed.models.importer.autodiff import functions as f
 from fleetfed.models.importer.autodiff.graph import Graph
 from fleetfed.models.importer.autodiff.tensor import Tensor, elementwise, record, spread, total, unary, untaped, watch
-from fleetfed.models.importer.program import EPSILON, Variables, Weight
+from fleetfed.models.importer.program import Variables, Weight
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS, MOMENTUM
+from fleetfed.shared.model.write_back import EPSILON
 
 SGD: Final = "train_sgd"
 ADAM: Final = "train_adam"

@@ -12,7 +12,7 @@ from fleetfed.models.builder.samples import distance, random_targets
 from fleetfed.models.importer.autodiff.graph import File, Graph
 from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor
 from fleetfed.models.importer.interface import End
-from fleetfed.models.importer.network import Network
+from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
@@ -104,12 +104,27 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
             limit = size * (_QUANTIZED_TOLERANCE if is_quantized else _FLOAT_TOLERANCE) + 1e-5
             if grid is not None:
                 limit += _ROUNDING_STEPS * float(grid.scale.max()) * math.sqrt(expected.size)
+            elif is_quantized:
+                limit += _input_rounding(network, node, run) * math.sqrt(expected.size)
             error = float(np.linalg.norm(found[str(number)] - expected))
             if not error <= limit:
                 raise ConfigError(
                     f"{network.describe(node)} differs from the original by {error:.2g}, but the limit is "
                     f"{limit:.2g}. {_BUG}, or train up to an earlier tensor with --output"
                 )
+
+
+def _input_rounding(network: Network, node: Node, run: Mapping[int, Array]) -> float:
+    """Return the error, as a root mean square, of an operator with int8 weights and float activations.
+
+    The runtime quantizes its input by the largest value. Each value is off by up to half a step, whatever its own size.
+    """
+    kernel = network.values(node.input(1))
+    if kernel is None or node.inputs[0] not in run or network.tensors[node.inputs[0]].dtype.kind != "f":
+        return 0.0
+    step = float(np.abs(run[node.inputs[0]]).max()) / 127
+    filters = math.prod(network.tensors[node.outputs[0]].shape[-1:])
+    return step * float(np.linalg.norm(kernel)) / math.sqrt(filters)
 
 
 def verify_gradient(model: Model, x: Array) -> float:

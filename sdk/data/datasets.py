@@ -63,6 +63,11 @@ class Examples:
         """Return the examples at ``indices``."""
         return Examples(self.x[indices], self.y[indices], None if self.w is None else self.w[indices])
 
+    @property
+    def arrays(self) -> tuple[Any, Any, Any]:
+        """The examples as ``(x, y, sample_weight)``, with None for what is missing."""
+        return self.x, self.y if self.y.size else None, self.w
+
     def save(self, path: Path) -> None:
         """Write an ``.npz`` that devices and the coordinator can read."""
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -168,18 +173,25 @@ def load(
     )
 
 
-def name_columns(card: ModelCard, source: str, reading: DataConfig | None) -> ModelCard:
-    """Return the card with the columns of a source's first table, or with the classes of its directories."""
+def name_columns(file: bytes, card: ModelCard, source: str, reading: DataConfig | None) -> ModelCard:
+    """Return a model's card with the columns of a source's first table, or with the classes of its directories.
+
+    Raises:
+        ConfigError: as `sources.name_classes`.
+    """
+    named = sources.name_classes(file, card, paths_of(source).values())
+    return dataset.name_columns(named, first_source(source, reading))
+
+
+def paths_of(source: str | Path) -> dict[str, Path]:
+    """Return the data of each device in a source by its name, or else the source itself."""
     path = Path(source)
-    paths = list(files(path).values()) if is_per_device(path) else [path]
-    return dataset.name_columns(sources.name_classes(card, paths), replace(reading or DataConfig(), path=paths[0]))
+    return files(path) if is_per_device(path) else {path.stem: path}
 
 
-def first_source(source: str, reading: DataConfig | None = None) -> DataConfig:
+def first_source(source: str | Path, reading: DataConfig | None = None) -> DataConfig:
     """Return where to read the examples of a source's first device, or of its only file."""
-    path = Path(source)
-    first = next(iter(files(path).values())) if is_per_device(path) else path
-    return replace(reading or DataConfig(), path=first)
+    return replace(reading or DataConfig(), path=next(iter(paths_of(source).values())))
 
 
 def require(source: str) -> None:

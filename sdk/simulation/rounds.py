@@ -33,6 +33,7 @@ from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.control.limits import Limit
+from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
@@ -285,6 +286,7 @@ class SimulatedRounds:
             "examples": step.meta.examples or None,
             "training_loss": step.meta.training_loss,
             "bytes_down": len(step.patched.patch) * len(self.devices),
+            **measure_agreement(run.model, run.card),
             **metrics.row(metrics.of_devices(step.meta) | (validation.values if validation else {})),
         }
 

@@ -26,6 +26,7 @@ from fleetfed.sdk.cohort import cohort_for, cohort_warning
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.data.sources import Data, DataSource, FleetData, by_device
 from fleetfed.sdk.models import as_run
+from fleetfed.sdk.preview import preview
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.scaffold import check_scaffold
 from fleetfed.sdk.settings import as_toml, rounds_table
@@ -38,6 +39,7 @@ from fleetfed.shared.config import build, merge
 from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
+from fleetfed.shared.data.rehearsal import agreement_warnings
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
@@ -74,6 +76,7 @@ def simulate(
     seed: int = 1,
     executor: Executor | Mapping[str, Executor] | None = None,
     workers: int = 0,
+    allow_low_score: bool = False,
     progress: bool = True,
     **settings: Any,
 ) -> Run:
@@ -121,7 +124,9 @@ def simulate(
         executor: The executor that runs the training tasks. Defaults to a thread pool. The choice does not affect the
             result. Pass one executor per device id to train each device where its data is.
         workers: The number of workers in the executor. Defaults to the number of CPUs.
-        progress: Whether to print a line for each round.
+        allow_low_score: Whether to train a model whose trained head scores near chance on the data. That usually
+            means a wrong pixel range or class order; see `build`.
+        progress: Whether to print what the model sees of the data, and a line for each round.
         **settings: Any setting from ``[rounds]`` or from its tables ``selection``, ``training`` and ``aggregation``,
             such as ``monitor="auc"`` or ``fraction=0.2``. The defaults are the same, except that ``minimum_cohort`` is
             lowered if rounds have few devices.
@@ -130,7 +135,8 @@ def simulate(
         The trained model and its history.
 
     Raises:
-        ConfigError: A setting is invalid or cannot be simulated, or the data does not fit the model.
+        ConfigError: A setting is invalid or cannot be simulated, the data does not fit the model, or a trained head
+            scores near chance.
         StepError: ``server`` or ``combine`` failed.
     """
     if seed < 1 or workers < 0:
@@ -169,7 +175,7 @@ def simulate(
     start = as_run(model, seed=seed, data=sources[0])
     # All tables are read in the order of the first one.
     card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
-    start = replace(start, card=name_classes(card, (source.config.path for source in sources)))
+    start = replace(start, card=name_classes(start.model, card, (source.config.path for source in sources)))
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds, start.card)
@@ -177,6 +183,9 @@ def simulate(
     _warn_of_small_sites(sites, configured.rounds.aggregation.minimum_cohort)
     check_sites(configured.rounds, len(sites))
     _check_executors(executor, devices)
+    # A custom trainer reads the data in its own way.
+    if trainer is None and not start.history:
+        _show_preview(start, devices, progress, allow_low_score)
     lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
     if progress and lowered:
         warning = cohort_warning(configured.rounds.aggregation.minimum_cohort)
@@ -255,7 +264,7 @@ def simulate(
         for row in _rows(simulated, plans, first=len(start.history)):
             if row["version"]:
                 limited.append(row["limits"])
-            for warning in sorted(set(limit_warnings(limited)) - warned):
+            for warning in sorted({*limit_warnings(limited), *agreement_warnings(row)} - warned):
                 warned.add(warning)
                 warnings.warn(f"round {row['round']}: {warning}", stacklevel=2)
             if progress:
@@ -271,6 +280,20 @@ def simulate(
     if BASELINE_WARNING in run.warnings:
         warnings.warn(BASELINE_WARNING, stacklevel=2)
     return run
+
+
+def _is_at_hand(source: DataSource) -> bool:
+    """Return whether this process can read a source. Calling a sensor's function would consume its examples."""
+    return source.arrays is not None or (source.config.path is not None and source.config.path.exists())
+
+
+def _show_preview(start: Run, devices: list[SimulatedDevice], progress: bool, allow_low_score: bool) -> None:
+    seen = preview(start.model, start.card, {each.id: each.data for each in devices if _is_at_hand(each.data)})
+    if progress and seen.lines:
+        print("\n".join(seen.lines), flush=True)
+    seen.check(allow_low_score=allow_low_score)
+    for warning in seen.warnings:
+        warnings.warn(warning, stacklevel=3)
 
 
 def _strategy_or_optimizer(

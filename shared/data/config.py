@@ -38,8 +38,8 @@ class DataConfig:
         sample_rate: The sample rate that audio files must have, in Hz. 0 selects the rate that most of them have.
         holdout: The fraction of examples that is held out for evaluation and never used for training.
         seed: The random seed for the holdout split. With the same seed, an example always goes into the same set.
-        scale: The scale factor for inputs. 0 selects 1/255 for uint8 data, unless the model takes raw values, and 1
-            otherwise.
+        scale: The scale factor for inputs. With 0, pictures get the model's pixel range. Other uint8 data is then
+            divided by 255, unless the model takes raw values.
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
             reading. For data with sample weights, it is ``(x, y, w) -> (x, y, w)``.
         max_examples: The maximum number of examples. This is a constant, not a setting.

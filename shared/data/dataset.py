@@ -10,7 +10,7 @@ become float32 batch by batch, times `Dataset.scale`. So a device holds one comp
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from fleetfed.shared.data.weights import fit_weights
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError, blocks, join
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.pixels import Pixels
 
 Indices = NDArray[np.integer[Any]]
 
@@ -49,11 +50,12 @@ class Dataset:
         target_dtype: the dtype in which a model takes ``y``; by default its own.
         w: sample weights as `Model` takes them, or None.
         origins: as in `Content`.
+        pixels: by an input's name, the rule that replaces its scale if it holds the bytes of pictures.
 
     Attributes:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
         all_origins: the origins of the whole data set.
-        scales, names, notes, columns: as given.
+        scales, pixels, names, notes, columns: as given.
         statistics: those of each machine, by which `batch` standardizes; empty if it does not.
     """
 
@@ -69,12 +71,14 @@ class Dataset:
         target_dtype: DTypeLike | None = None,
         w: Array | None = None,
         origins: Fingerprints | None = None,
+        pixels: Mapping[str, Pixels] | None = None,
     ) -> None:
         self.all_inputs = _by_name(x)
         self.all_targets = y
         self.all_weights = w
         self.all_origins = origins
         self.scales = scales
+        self.pixels = pixels or {}
         self.names = names
         self.notes = notes
         self.columns = columns
@@ -83,13 +87,20 @@ class Dataset:
         self.statistics: list[OwnStatistics] = []
         self._machine_ends: Indices = np.empty(0, np.intp)
 
+    @classmethod
+    def of_inputs(cls, fitted: Mapping[str, inputs.FittedInput], y: Array, **others: Any) -> Dataset:
+        """Return the data set for a result of `inputs.fit`. ``others`` are further arguments of the class."""
+        x = {name: each.x for name, each in fitted.items()}
+        pixels = {name: each.pixels for name, each in fitted.items() if each.pixels is not None}
+        return cls(x, y, tuple(each.scale for each in fitted.values()), pixels=pixels, **others)
+
     def __len__(self) -> int:
         return len(self.all_targets if self._rows is None else self._rows)
 
     @cached_property
     def x(self) -> Array:
         """All examples, not yet scaled, shape (n, ...); a structured array for several inputs. It may be a copy."""
-        return self._inputs(slice(None) if self._rows is None else self._rows, _unscaled)
+        return self._inputs(slice(None) if self._rows is None else self._rows, scaled=False)
 
     @cached_property
     def y(self) -> Array:
@@ -103,7 +114,7 @@ class Dataset:
         inputs.
         """
         rows = self.rows(indices)
-        x = self._inputs(rows, _scaled)
+        x = self._inputs(rows, scaled=True)
         if self.statistics:
             for index, machine in enumerate(np.searchsorted(self._machine_ends, rows, side="right")):
                 x[index] = self.statistics[machine].standardize(x[index])
@@ -157,6 +168,7 @@ class Dataset:
             target_dtype=self._target_dtype,
             w=self.all_weights,
             origins=self.all_origins,
+            pixels=self.pixels,
         )
         subset.statistics = self.statistics
         subset._machine_ends = self._machine_ends
@@ -168,10 +180,15 @@ class Dataset:
         whole = fingerprints.combine(_value_fingerprints(part) for part in self.all_inputs.values())
         return whole if self._rows is None else whole[self._rows]
 
-    def _inputs(self, rows: Indices | slice, convert: Callable[[Array, float], Array]) -> Array:
+    def _inputs(self, rows: Indices | slice, *, scaled: bool) -> Array:
         parts = {}
         for (name, part), scale in zip(self.all_inputs.items(), self.scales, strict=True):
-            parts[name] = convert(part[rows], scale)
+            if not scaled:
+                parts[name] = _unscaled(part[rows], scale)
+            elif name in self.pixels:
+                parts[name] = self.pixels[name].apply(part[rows], part.shape[1:])
+            else:
+                parts[name] = _scaled(part[rows], scale)
         if len(parts) > 1:
             return join(parts)
         (only,) = parts.values()
@@ -309,10 +326,9 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
     notes.extend(dict.fromkeys(targets.notes))
     for each in taken.values():
         notes.extend(each.notes)
-    return Dataset(
-        x,
+    return Dataset.of_inputs(
+        taken,
         y,
-        scales=tuple(each.scale for each in taken.values()),
         names=tuple(targets.names),
         notes=tuple(notes),
         columns=content.columns,

@@ -143,7 +143,7 @@ class FeatureCache:
 def _keys_of(data: Dataset, base: bytes) -> list[bytes]:
     """Return a hash of the base and the input of each example of the whole data set. A CRC would confuse some."""
     form = [(name, part.dtype.str, part.shape[1:]) for name, part in data.all_inputs.items()]
-    start = hashlib.sha1(repr((base, form, data.scales)).encode(), usedforsecurity=False)
+    start = hashlib.sha1(repr((base, form, data.scales, data.pixels)).encode(), usedforsecurity=False)
     keys = []
     for parts in zip(*data.all_inputs.values(), strict=True):
         progress.advance()

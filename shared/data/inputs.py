@@ -12,6 +12,7 @@ from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, passes, reshape_examples
 from fleetfed.shared.model.card import Input, Scaling
+from fleetfed.shared.model.pixels import BYTES, Pixels, ask_for_range
 from fleetfed.shared.model.table import INT32
 
 _BYTE_SCALE: Final = 1.0 / 255.0
@@ -42,11 +43,13 @@ class FittedInput(NamedTuple):
         x: in the type that they were stored in, shape (n, ...).
         scale: the factor to apply before they enter a model; 0 for integers, which become int32.
         notes: notes for the user on suspicious data.
+        pixels: the rule that replaces ``scale`` for the bytes of pictures; None for other data.
     """
 
     x: Array
     scale: float
     notes: tuple[str, ...] = ()
+    pixels: Pixels | None = None
 
 
 def fit(
@@ -96,6 +99,8 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
         x = _shaped(x, expected.shape, where)
         if expected.dtype == INT32:
             return FittedInput(_whole(x, expected, where), 0.0)
+        if x.dtype == np.uint8 and not scale and expected.pixel_rule is not None:
+            return _fit_pictures(x, expected, expected.pixel_rule, where)
     factor = scale or _default_scale(x, expected)
     if expected is None:
         return FittedInput(x, factor)
@@ -109,17 +114,30 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
     return FittedInput(x, factor, notes or note_raw_units(sample, expected))
 
 
+def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> FittedInput:
+    if not pixels.is_known:
+        problem = f"{where}: the model is trained, but does not give the range of its pixels"
+        raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
+    black, white = pixels.range
+    # Only a range that begins at 0 can be reached with the factor that the error suggests.
+    if expected.range and black == 0 and pixels != BYTES:
+        _check_bytes(x, where, white)
+    return FittedInput(x, (white - black) / 255, pixels=pixels)
+
+
+def takes_raw_bytes(limits: Sequence[float], scaling: str) -> bool:
+    """Return whether an input with this range and scaling takes bytes unchanged, if it has no `Input.pixel_rule`."""
+    # A quantized range from 0 to 1 ends slightly above 1.
+    return limits[1] > 1.01 if limits else scaling == Scaling.RAW
+
+
 def _default_scale(x: Array, expected: Input | None) -> float:
     """Return the factor that maps bytes to the range 0 to 1; 1 for other types, or if the model takes raw values."""
     if x.dtype != np.uint8:
         return 1.0
     if expected is None:
         return _BYTE_SCALE
-    if expected.range:
-        takes_raw = expected.range[1] > 1
-    else:
-        takes_raw = expected.scaling is Scaling.RAW
-    return 1.0 if takes_raw else _BYTE_SCALE
+    return 1.0 if takes_raw_bytes(expected.range, expected.scaling) else _BYTE_SCALE
 
 
 def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
@@ -167,14 +185,14 @@ def _check_possible(x: Array, factor: float, expected: Input, where: str) -> Non
         raise ExamplesError(DataProblem.UNFIT, message, good)
 
 
-def _check_bytes(x: Array, where: str) -> None:
+def _check_bytes(x: Array, where: str, white: float = 1.0) -> None:
     """Reject bytes that do not look like brightness from 0 to 255, for which the default factor is right."""
     most = int(x.max())
     if 0 < most <= _DARK:
         message = f"{where}: byte values range from 0 to {most}, but the expected range is 0 to 255"
         remedy = (
-            f"set `scale` to a factor that maps the values to the range 0 to 1 ({1 / most:.6g} if {most} is the "
-            "brightest value)"
+            f"set `scale` to a factor that maps the values to the range 0 to {white:g} ({white / most:.6g} if {most} "
+            "is the brightest value)"
         )
         raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
 

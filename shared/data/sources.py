@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from fleetfed.shared.data import files, functions, media, records, store
@@ -14,8 +13,10 @@ from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints, of_records
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.untrained import is_untrained
 
 
 def read(intake: Intake, path: Path, targets: Targets) -> Content:
@@ -43,10 +44,13 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
     return files.read_columns(config, targets)
 
 
-def name_classes(card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
-    """Name a classifier's classes after the subdirectories of all these sources, in alphabetical order as Keras does.
+def name_classes(file: bytes, card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
+    """Name an untrained classifier's classes after the sources' subdirectories, in alphabetical order as Keras does.
 
     The card stays as it is if it has names, or if the subdirectories are numbered or are not one for each class.
+
+    Raises:
+        DataError: the head is trained, so its classes have an order already, but the card does not name them.
     """
     if card.task is not Task.CLASSIFICATION or card.class_names:
         return card
@@ -55,11 +59,16 @@ def name_classes(card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
         if path is not None:
             with suppress(OSError):
                 names |= media.class_names(path)
-    if len(names) != card.classes or any(name.isdecimal() or len(name) > 100 for name in names):
+    if not names or any(name.isdecimal() or len(name) > 100 for name in names):
         return card
-    named = replace(card.output, class_names=tuple(sorted(names)))
-    outputs = tuple(named if each is card.output else each for each in card.outputs)
-    return replace(card, outputs=outputs)
+    if not is_untrained(file, card):
+        raise DataError(
+            DataProblem.UNFIT,
+            f"model {card.name} is trained, but does not name its classes, so their order is not known. The data has "
+            f"{first_names(sorted(names))}. Pass the model's label file with --label-file (`label_file` in "
+            f"fleetfed.build), or name the directories 0 to {card.classes - 1}",
+        )
+    return card.with_class_names(sorted(names)) if len(names) == card.classes else card
 
 
 def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:

@@ -23,6 +23,7 @@ from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536
 """Classes that labels may have while there is no model."""
+_AMBIGUOUS: Final = -1
 UNUSED_LABELS: Final = "the labels are not used, because the model learns from its input alone"
 
 
@@ -64,7 +65,7 @@ class Targets:
             self.names = list(self._output.class_names)
             self._classes = self._output.classes
             self._ignored = self._output.ignore_class
-        self._numbers = {name.strip().casefold(): number for number, name in enumerate(self.names)}
+        self._numbers = _numbers_by_name(self.names)
 
     @property
     def needed(self) -> bool:
@@ -86,6 +87,9 @@ class Targets:
             ValueError: the model has no such class. The message lists its classes.
         """
         text = str(label).strip()
+        # A class may have a name such as "NaN" or "2.5".
+        if isinstance(label, str) and not text.isdigit() and text.casefold() in self._numbers:
+            return self._named(text, count)
         try:
             value = float(text.replace(",", "."))
         except ValueError:
@@ -109,6 +113,8 @@ class Targets:
             number = len(self.names)
             self._numbers[text.casefold()] = number
             self.names.append(text)
+        if number == _AMBIGUOUS:
+            raise ValueError(f"several of the model's classes are named {text[:40]!r}; use the class index instead")
         if number is not None:
             return number
         if not text:
@@ -118,7 +124,7 @@ class Targets:
             raise ValueError(f"the label {text[:40]!r} is not one of the model's classes: {first_names(self.names)}")
         raise ValueError(
             f"the label {text[:40]!r} is not a number, and the model has no class names; use class indices from 0 to "
-            f"{self._classes - 1}, or build the model with --class-name for each class"
+            f"{self._classes - 1}, or build the model with --label-file, or with --class-name for each class"
         )
 
     def in_order(self, columns: tuple[str, ...]) -> tuple[str, ...]:
@@ -275,6 +281,17 @@ class Targets:
             remedy = "use 1 for each class that the example belongs to, and 0 for all others"
             raise ExamplesError(DataProblem.UNFIT, f"{message}; {remedy}", good)
         return found
+
+
+def _numbers_by_name(names: list[str]) -> dict[str, int]:
+    """Return the class of each name in lower case. A list of synonyms such as "tabby, cat" also goes by its first."""
+    whole: dict[str, int] = {}
+    first: dict[str, int] = {}
+    for number, name in enumerate(names):
+        for known, text in ((whole, name), (first, name.partition(", ")[0])):
+            key = text.strip().casefold()
+            known[key] = _AMBIGUOUS if key in known else number
+    return first | whole
 
 
 def _packed(numbers: Array) -> Array:

@@ -10,13 +10,15 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Origin, Rehearsal
 from fleetfed.shared.model.compiled import OptimizerSettings
+from fleetfed.shared.model.pixels import BYTES, UNIT, Pixels, picture_shape
 from fleetfed.shared.model.series import MOST_ROWS, Series
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
@@ -104,6 +106,7 @@ class Input:
         columns: names of the table columns that hold the values, in order; empty if they are unknown.
         mean, std: constants with which the file standardizes each position of the last axis; empty if it does not.
             A forecaster subtracts the window's last row instead of the mean.
+        pixels: the values of black and white in a picture, if ``range`` and ``scaling`` do not give them.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -115,6 +118,19 @@ class Input:
     columns: Annotated[tuple[_Text, ...], Length(0, _MOST_COLUMNS)] = ()
     mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
+    pixels: Pixels | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
+
+    @property
+    def pixel_rule(self) -> Pixels | None:
+        """How a picture's bytes become this input. It is None if the input takes no pictures, or is standardized."""
+        is_standardized = self.std or self.scaling is Scaling.DEVICE
+        if self.dtype != FLOAT32 or is_standardized or picture_shape(self.shape) is None:
+            return None
+        if self.pixels is not None:
+            return self.pixels
+        if self.range:
+            return Pixels(black=self.range[:1], white=self.range[1:])
+        return BYTES if self.scaling is Scaling.RAW else UNIT
 
     def takes_columns(self, names: Sequence[str]) -> bool:
         """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
@@ -311,6 +327,8 @@ class ModelCard:
         outputs: what the model returns and learns.
         series: the timed readings that make up its input, or None.
         features: the outputs of its frozen base, if devices cache them.
+        origin: the ordinary file that applications get, with the trained weights; None if they get this file.
+        rehearsal: the examples in the file that devices rehearse, or None.
         metrics: those that the model was compiled with, except its own. Rounds report them by default.
         batch: number of examples in one training step, fixed in the file.
         batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
@@ -334,6 +352,8 @@ class ModelCard:
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
     series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     features: Features | None = field(default=None, metadata=codec.SPARSE)
+    origin: Origin | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
+    rehearsal: Rehearsal | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)
     batch: Annotated[int, Range(1, 65_536)]
     batchwise: bool = field(default=False, metadata=codec.SPARSE)
@@ -399,6 +419,21 @@ class ModelCard:
         return any(each.scaling is Scaling.DEVICE for each in self.inputs)
 
     @property
+    def is_imported(self) -> bool:
+        """Whether the model was made from an ordinary .tflite."""
+        return self.builder.startswith("fleetfed importer")
+
+    @property
+    def runs_written_back(self) -> bool:
+        """Whether release checks and `CurrentModel` run the written-back file, instead of the trainable one."""
+        return self.origin is not None and self.origin.is_runnable
+
+    @property
+    def can_rehearse(self) -> bool:
+        """Whether it is a classifier with one input and one output, whose batch has room for other examples."""
+        return len(self.inputs) == len(self.outputs) == 1 and self.classes > 0 and self.batch > 1
+
+    @property
     def table(self) -> WeightTable:
         """The weight table."""
         return WeightTable(tensors=self.tensors)
@@ -417,6 +452,11 @@ class ModelCard:
     def input_shape(self) -> tuple[int, ...]:
         """Shape of one example of the first input, which is the only one of most models."""
         return self.inputs[0].shape
+
+    def with_class_names(self, names: Sequence[str]) -> ModelCard:
+        """Return the card with these names for the classes of the main output."""
+        named = replace(self.output, class_names=tuple(names))
+        return replace(self, outputs=tuple(named if each is self.output else each for each in self.outputs))
 
     def encode(self) -> bytes:
         """Return the card as msgpack; equal cards give equal bytes."""
@@ -452,6 +492,8 @@ class ModelCard:
                 raise _malformed(f"input {each.name!r} needs one mean and one standard deviation per feature")
             if each.range and not each.range[0] < each.range[-1]:
                 raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
+            if each.pixels is not None and not each.pixels.fits(each.shape):
+                raise _malformed(f"the pixel range of input {each.name!r} is invalid for its shape {each.shape}")
         if len({each.name for each in self.outputs}) != len(self.outputs):
             raise _malformed("two outputs have the same name")
         for output in self.outputs:
@@ -473,6 +515,32 @@ class ModelCard:
         self.table.validate(self.file_bytes)
         if self.layout != self.table.layout_hash():
             raise _malformed("the layout hash does not match the tensors")
+        self._validate_attachments()
+
+    def _validate_attachments(self) -> None:
+        spans = []
+        if self.origin is not None:
+            spans.append(self.origin.file)
+            if (len(self.origin.inputs), len(self.origin.outputs)) != (len(self.inputs), len(self.outputs)):
+                raise _malformed("`origin` needs one tensor for each input and output")
+        if self.rehearsal is not None:
+            spans += [self.rehearsal.x, self.rehearsal.y]
+            self._validate_rehearsal(self.rehearsal)
+        if spans and not set(SIGNATURES) <= set(self.signatures):
+            raise _malformed("only a trainable .tflite can have `origin` or `rehearsal`")
+        # The hash of the graph leaves out the weights, so a coordinator could change an attachment that overlaps them.
+        weights_end = max(slot.end for slot in self.tensors)
+        if not all(weights_end <= each.offset <= self.file_bytes - each.size for each in spans):
+            raise _malformed("an attachment does not lie between the last weight and the end of the file")
+
+    def _validate_rehearsal(self, rehearsal: Rehearsal) -> None:
+        if not self.can_rehearse or rehearsal.dtype not in ("uint8", self.inputs[0].dtype):
+            raise _malformed("the model cannot take the examples in `rehearsal`")
+        count = rehearsal.training + rehearsal.held_out
+        x_bytes = count * math.prod(self.input_shape) * (1 if rehearsal.dtype == "uint8" else 4)
+        y_bytes = count * math.prod(self.output.shape) * 4
+        if (rehearsal.x.size, rehearsal.y.size) != (x_bytes, y_bytes) or x_bytes + y_bytes > MOST_EXAMPLE_BYTES:
+            raise _malformed("the examples in `rehearsal` have a wrong size")
 
     def find_series_problem(self) -> str:
         """Return why the model cannot take its `series`, or an empty string."""
@@ -517,6 +585,11 @@ class ModelCard:
         Raises:
             ConfigError: it has another length or another graph.
         """
+        if self.origin is not None and len(data) == self.origin.file.size:
+            raise ConfigError(
+                f"model {self.name}: this is the ordinary file that applications run, but the card next to it belongs "
+                "to the trainable file. It needs no export. To import it, copy it to a directory without the card"
+            )
         if len(data) != self.file_bytes:
             problem = f"the file has {len(data)} bytes, but its card expects {self.file_bytes}"
         elif (found := self.table.graph_hash(data)) != self.graph:

@@ -9,6 +9,7 @@ import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import FEATURES, Input, ModelCard, Output, Task, target_feeds, weight_feeds
 from fleetfed.shared.model.scores import target_of
 
@@ -90,6 +91,8 @@ def loss_feeds(card: ModelCard, x: Array, y: Array, w: Array | None) -> dict[str
     feeds = input_feeds(card, x)
     for name, output in target_feeds(card.outputs).items():
         feeds[name] = np.ascontiguousarray(target_of(output, x, y), dtype=output.target_dtype)
+    if IS_REHEARSED in (y.dtype.names or ()):
+        feeds |= {name: np.ascontiguousarray(y[name], np.float32) for name in (ORIGINAL_LOGITS, IS_REHEARSED)}
     by_example = w is None or (w.ndim == 1 and not w.dtype.names)
     own = {
         name: weights_of(each, None if by_example else w, len(x)) for name, each in weight_feeds(card.outputs).items()

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import join, part_of
+from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
@@ -71,6 +72,7 @@ class Model:
     For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
     [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
     0), as the target is the input. For several outputs they are a structured array with a field per output.
+    To rehearse in training, such an array also has the fields `ORIGINAL_LOGITS` and `IS_REHEARSED`.
 
     If the card has `Features`, ``x`` may instead be a structured array with the inputs that these name, followed by the
     field `FEATURES` with the result of `features`. The frozen base then does not run.
@@ -331,6 +333,9 @@ class Model:
         name = optimizers.training_signature(optimizer)
         numbers = optimizers.step_constants(optimizer, self.steps)
         names = self._names(name)
+        if IS_REHEARSED in names and IS_REHEARSED not in feeds:
+            logits = np.zeros((self.card.batch, *self.card.output.shape), np.float32)
+            feeds = feeds | {ORIGINAL_LOGITS: logits, IS_REHEARSED: np.zeros(self.card.batch, np.float32)}
         vectors = {key: value.reshape(1) for key, value in numbers.items() if key in names}
         loss = self._run(name, **feeds, **vectors)["loss"]
         self.steps += 1

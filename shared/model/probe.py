@@ -17,11 +17,14 @@ from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Sgd
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.system import memory, progress
 
 
 def probe(file: Path, card: ModelCard) -> None:
-    """Run each signature once. The results are not checked.
+    """Run each signature once, and the original of an imported model. The results are not checked.
 
     Raises:
         ConfigError: the runtime reports an error, or the file does not match the card.
@@ -53,6 +56,11 @@ def probe(file: Path, card: ModelCard) -> None:
                 raise ConfigError(f"model {card.name}: the TFLite runtime cannot run {name}: {error}") from error
         memory.trim(card.parameters)
         progress.advance()
+    if card.runs_written_back:
+        try:
+            OrdinaryModel(original_of(map_file(file), card), card).infer(x[:1])
+        except (ValueError, RuntimeError) as error:
+            raise ConfigError(f"model {card.name}: the TFLite runtime cannot run its original: {error}") from error
 
 
 def random_examples(card: ModelCard, count: int) -> NDArray[Any]:

@@ -20,7 +20,7 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
     Args:
         num_threads: the runtime's thread count.
         delegate: whether it may use XNNPACK.
-        source: ``model_path`` or ``model_content``.
+        source: ``model_path`` or ``model_content``, and any further argument of the runtime's ``Interpreter``.
 
     Raises:
         ConfigError: neither loads.

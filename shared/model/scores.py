@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
+
+_LEAST_PROBABILITY: Final = 1 / 512
+"""An 8-bit output rounds smaller probabilities to 0."""
 
 
 class Compared(NamedTuple):
@@ -83,6 +86,19 @@ def counted(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray
     return counts
 
 
+def answers_of(output: Output, predicted: Array) -> Array:
+    """Return the classes that a classifier's outputs of shape (n, ...) stand for, in the form of its targets."""
+    # The output at the decision boundary.
+    even = 0.5 if output.probabilities else 0.0
+    if output.task is Task.MULTI_LABEL:
+        answers = predicted > even
+    elif output.shape[-1] == 1:
+        answers = predicted[..., 0] > even
+    else:
+        answers = predicted.argmax(axis=-1)
+    return answers.astype(output.target_dtype)
+
+
 def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
     """Return each example's correct fraction or absolute error in the main output, shape (n,).
 
@@ -92,18 +108,37 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
     output, predicted, target, counts = next(
         each for each in compared(card, outputs, x, y) if each.output is card.output
     )
-    # The output at the decision boundary.
-    even = 0.5 if output.probabilities else 0.0
     match output.task:
-        case Task.CLASSIFICATION if output.shape[-1] == 1:
-            each = (predicted[..., 0] > even) == target
         case Task.CLASSIFICATION:
-            each = predicted.argmax(axis=-1) == target
+            each = answers_of(output, predicted) == target
         case Task.MULTI_LABEL:
-            each = (predicted > even) == (target > 0.5)
+            each = answers_of(output, predicted) == (target > 0.5)
         case _:
             each = np.abs(predicted - target)
     counts = counts.reshape(len(x), -1)
     steps = each.reshape(*counts.shape, -1).mean(axis=2, dtype=np.float64)
     means: NDArray[np.float64] = (steps * counts).sum(axis=1) / np.maximum(counts.sum(axis=1), 1)
     return means
+
+
+def imported_losses(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
+    """Return each example's loss as an import defines it, shape (n,). The arguments are those of `compared`."""
+    total = np.zeros(len(x))
+    for output, predicted, target, _ in compared(card, outputs, x, y):
+        values = predicted.astype(np.float64)
+        if output.classes:
+            losses = -np.log(np.maximum(_probability_of(target, output, values), _LEAST_PROBABILITY))
+        else:
+            losses = np.square(values - target)
+        total += losses.reshape(len(x), -1).mean(axis=1)
+    return total
+
+
+def _probability_of(target: Array, output: Output, values: Array) -> Array:
+    if output.task is Task.MULTI_LABEL or output.shape[-1] == 1:
+        if not output.probabilities:
+            values = np.exp(-np.logaddexp(0, -values))
+        return np.where(target.reshape(values.shape) > 0.5, values, 1 - values)
+    if not output.probabilities:
+        values = np.exp(values - np.logaddexp.reduce(values, axis=-1, keepdims=True))
+    return np.take_along_axis(values, target[..., None].astype(np.intp), -1)

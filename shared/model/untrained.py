@@ -35,7 +35,7 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
         widths.add(card.classes)
     if _has_constant_biases(tensors, widths):
         return True
-    if card.builder.startswith("fleetfed importer"):
+    if card.is_imported:
         return _has_uniform_filters(tensors)
     for name, values in tensors.items():
         is_kernel = values.ndim > 1 and (name.endswith("weight") or _UNNAMED.fullmatch(name))

@@ -27,7 +27,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require_engine()
     directory = tmp_path_factory.mktemp("packages")
     directory.chmod(0o755)
-    for name in ("runtime", "server"):
+    for name in ("runtime", "server", "images"):
         shutil.copy(library_package(name), directory)
     code_package("1.0", directory)
     build.build_hub(directory)

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing import few_steps
+from fleetfed_testing import few_steps, written_back
 from fleetfed_testing.emulation import EmulatedSystem
 from fleetfed_testing.enrollment import EnrollmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared
@@ -106,6 +106,11 @@ def test_training_on_arm_matches_the_host_within_tolerance(tmp_path: Path, arch:
             whole, rest = np.linalg.norm(error), np.linalg.norm(error[~noise])
             print(f"{arch} {name} {rule}: relative error {whole:.1e}, without that bias {rest:.1e}")
             assert (rest if "Adam" in rule else whole) < 1e-4, rule
+
+
+def test_write_back_on_arm_gives_the_hosts_bytes_and_they_run(tmp_path: Path, arch: str) -> None:
+    written_back.leave(tmp_path)
+    EmulatedSystem(arch).run("-m", "fleetfed_testing.written_back", tmp_path)
 
 
 async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:

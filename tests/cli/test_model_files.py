@@ -1,3 +1,4 @@
+import re
 import shutil
 from pathlib import Path
 
@@ -29,7 +30,7 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     code, said = call(capsys, "model", "build", "deployed.tflite", "--input-unit", "ink", *names)
     assert (code, said["classes"]) == (0, 10)
     assert "Adam at a rate of 0.0001" in said["notes"][0]
-    assert call(capsys, "model", "export", said["model"], "--out", "current.tflite")[0] == 0
+    assert call(capsys, "model", "export", said["model"], "--trainable", "--out", "current.tflite")[0] == 0
     code, said = call(capsys, "model", "build", "current.tflite", "--add-classes", 1, "--name", "more")
     card = ModelCard.decode(Path(said["card"]).read_bytes())
     assert (card.classes, card.inputs[0].unit) == (11, "ink")
@@ -131,8 +132,8 @@ def test_tutorial_improves_the_deployed_file(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     Path("deployed.tflite").unlink()
     with Reader(tmp_path) as reader:
-        printed = [reader.follow(step) for step in steps(ROOT / "docs/tutorials/deployed-model.md")]
-    rows = [line.split() for line in printed[-1].splitlines()[-3:]]
-    original, trained, written = (float(row[-1]) for row in rows)
-    assert written > original + 0.2
-    assert written == pytest.approx(trained, abs=0.015)
+        tutorial = steps(ROOT / "docs/tutorials/deployed-model.md", last="## Train on a real device")
+        printed = "".join(reader.follow(step) for step in tutorial)
+    before, after = (int(each) / 397 for each in re.findall(r"(\d+) of 397 correct", printed))
+    assert before < 0.55
+    assert after > 0.78

@@ -30,9 +30,12 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, r
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, FilePart, MetricReport, PublishedVersion, VersionDetails, VersionPage
+from fleetfed.shared.data.rehearsal import agreement_warnings
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
+from fleetfed.shared.model.chance import LIKELY_CAUSES, is_near_chance
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.metric import CHANCE, Metric, Score
 
 _log = logging.getLogger(__name__)
 
@@ -67,7 +70,21 @@ class ModelCommands:
     def warnings(self) -> list[str]:
         """Return warnings about the configured model file and about the latest version."""
         lost = self._lost_names.get(self.versions.latest_number, "")
-        return [each for each in (self._unused_file(), lost) if each]
+        forgetting = agreement_warnings(self.versions.latest.metrics) if self.versions.latest else []
+        return [each for each in (self._unused_file(), lost, self._guessing_start(), *forgetting) if each]
+
+    def _guessing_start(self) -> str:
+        """Warn if training began with a trained head that only guessed. Later scores rise with a wrong input too."""
+        start = self.store.version(self.store.history(self.versions.latest_number).since)
+        if start is None or CHANCE not in start.metrics:
+            return ""
+        score = Score.of(start.metrics, Metric.ACCURACY)
+        if score is None or not is_near_chance(score.value, start.metrics[CHANCE]):
+            return ""
+        return (
+            f"version {start.version} is trained, but scored near chance on the fleet's data, so later versions may be "
+            f"wrong in applications. {LIKELY_CAUSES}. Check it with `fleetfed model check FILE --data PATH`"
+        )
 
     def metrics(self, command: commands.ShowMetrics) -> MetricReport:
         """Return the metrics of the last round."""

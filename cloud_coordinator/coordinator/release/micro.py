@@ -21,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import codec, limits
@@ -136,10 +137,10 @@ class MicroPublisher:
 
 
 def _export(release: Release, blobs: BlobStore) -> bytes:
-    """Return the inference-only file of a release.
+    """Return the inference-only file of a release. For an imported model, that is the written-back file.
 
     Raises:
-        ConfigError: The model has no TFLite graph, or its export is too large.
+        ConfigError: The model has no TFLite graph, cannot be written back, or is too large.
     """
     # Other fleets need not load LiteRT's schema.
     from fleetfed.models.export.inference import make_inference_file
@@ -147,7 +148,14 @@ def _export(release: Release, blobs: BlobStore) -> bytes:
     card = ModelCard.decode(unwrap(release.card, blobs.get(release.card.digest)))
     if not card.signatures:
         raise ConfigError(f"model {card.name} has weights but no TFLite graph. Turn release.micro off.")
-    file = make_inference_file(unwrap(release.file, blobs.get(release.file.digest)))
+    trained = unwrap(release.file, blobs.get(release.file.digest))
+    if card.origin is None:
+        file = make_inference_file(trained)
+    else:
+        written = write_back(trained, card)
+        file = written.data
+        if written.warning:
+            _log.warning("version %d: %s", release.version, written.warning)
     if len(file) > limits.MAX_MICRO_FILE:
         raise ConfigError(
             f"its export has {len(file)} bytes, but the limit is {limits.MAX_MICRO_FILE}. Use a smaller model."

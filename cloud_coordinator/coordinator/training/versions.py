@@ -21,6 +21,7 @@ from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
 from fleetfed.shared.control.limits import Limit
+from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import (
     ConfigError,
     LocalProtocolError,
@@ -30,6 +31,7 @@ from fleetfed.shared.errors import (
     TooOldError,
 )
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.chance import has_trained_head
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
@@ -41,7 +43,7 @@ from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
-from fleetfed.shared.wire.metric import COUNTED
+from fleetfed.shared.wire.metric import CHANCE, COUNTED
 
 _log = logging.getLogger(__name__)
 
@@ -178,7 +180,10 @@ class Versions:
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
         self.check_card(publishable_card(source.encoded_card).ref, source.card.name)
-        return self._with_patch(self._whole(source, self.latest_number, now), source.patch)
+        record = self._whole(source, self.latest_number, now)
+        if has_trained_head(source.file, source.card):
+            record = replace(record, metrics=record.metrics | {CHANCE: 1 / source.card.classes})
+        return self._with_patch(record, source.patch)
 
     def check_card(self, card: BlobRef, name: str) -> None:
         """Reject the card of the model ``name`` unless the policy allows it.
@@ -246,7 +251,7 @@ class Versions:
             card=card_name,
             card_ref=card.ref,
             full_ref=full.ref,
-            metrics=metrics,
+            metrics=metrics | measure_agreement(source.file, source.card),
             created=now,
             clips=clips,
         )
@@ -373,6 +378,7 @@ class Versions:
                 # A problem with the validation set must not discard the fleet's training.
                 _log.error("version %d was not evaluated: %s", number, error)
         metrics = {} if validation is None else dict(validation.values)
+        metrics |= measure_agreement(step.patched.file, card)
         metrics["step"] = step.moved
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss

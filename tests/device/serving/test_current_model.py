@@ -141,7 +141,6 @@ def test_predict_is_thread_safe_while_versions_change(agent: Agent) -> None:
     [
         (EXAMPLES[:, :7], r"x has shape \(20, 7, 8, 1\), but this model takes \(8, 8, 1\), or a batch of shape"),
         (EXAMPLES[..., 0], r"x has shape \(20, 8, 8\)"),
-        ((EXAMPLES * 255).astype(np.uint8), r"pass x.astype\('float32'\) / 255"),
         (np.full((8, 8, 1), "a"), "x has dtype <U1, but this model takes float32"),
         ({"y": EXAMPLES}, r"`x` has the keys \['y'\], but this model takes a dict of arrays with these keys: x"),
     ],
@@ -191,3 +190,9 @@ def test_unreadable_release_directory_error_suggests_release_group(agent: Agent)
     with pytest.raises(ConfigError, match=r"release\.group"):
         CurrentModel(agent.directory)
     agent.directory.chmod(0o700)
+
+
+def test_predict_scales_a_pictures_bytes_as_training_does(agent: Agent) -> None:
+    agent.release(1)
+    model, pictures = CurrentModel(agent.directory), (EXAMPLES * 255).astype(np.uint8)
+    assert model.predict(pictures) == pytest.approx(model.predict(pictures / 255), abs=1e-5)

@@ -68,7 +68,9 @@ def trained() -> tuple[Any, Any, Any]:
 class ReleaseHarness:
     """A device's releases without the rest of the device."""
 
-    def __init__(self, directory: Path, *, trainer: Any = None, probes: Any = None, **settings: Any) -> None:
+    def __init__(
+        self, directory: Path, *, trainer: Any = None, probes: Any = None, options: Any = None, **settings: Any
+    ) -> None:
         self.directory = directory
         self.released = directory / "release"
         self.states: queue.Queue[ReleaseState] = queue.Queue()
@@ -79,7 +81,12 @@ class ReleaseHarness:
             data=DataConfig(path=directory / "data.npz"),
         )
         self.releases = Releases(
-            ReleaseConfig(**settings), self.released, trainer or TfliteTrainer(config), self.states.put, probes=probes
+            ReleaseConfig(**settings),
+            self.released,
+            trainer or TfliteTrainer(config),
+            self.states.put,
+            probes=probes,
+            **options or {},
         )
 
     def install(self, version: int, data: bytes, card: ModelCard = CARD, **decided: Any) -> Callable[..., bool]:

@@ -7,6 +7,7 @@ import pytest
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import Scaling
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
@@ -49,3 +50,26 @@ def test_uint8_inputs_are_not_scaled_if_the_model_rescales_them():
     x = np.full((2, 8, 8, 2), 200, np.uint8)
     data = load(DataConfig(), builder.build(model_with("arithmetic")).card, arrays=(x, [0, 1]))
     np.testing.assert_array_equal(data.batch(np.arange(2))[0], x)
+
+
+@pytest.mark.parametrize(
+    ("rescales", "is_trained", "input_range", "white"),
+    [(True, True, None, 255), (False, False, None, 1), (False, True, (-128, 127), 127), (False, True, None, None)],
+)
+def test_pictures_follow_a_rescaling_layer_and_a_trained_base_without_one_needs_a_range(
+    rescales, is_trained, input_range, white
+):
+    import keras
+
+    from fleetfed.models import builder
+
+    layers = keras.layers
+    base = layers.Conv2D(4, 2, bias_initializer="random_normal" if is_trained else "zeros")
+    front = [layers.Rescaling(1 / 127.5, -1)] if rescales else []
+    model = keras.Sequential([keras.Input((4, 4, 3)), *front, base, layers.Flatten(), layers.Dense(3, "softmax")])
+    card, arrays = builder.build(model, input_range=input_range).card, (np.full((2, 4, 4, 3), 255, np.uint8), [0, 1])
+    if white is None:
+        with pytest.raises(DataError, match="--input-range"):
+            load(DataConfig(), card, arrays=arrays)
+    else:
+        assert load(DataConfig(), card, arrays=arrays).batch(np.arange(2))[0] == pytest.approx(white)

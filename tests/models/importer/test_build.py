@@ -78,7 +78,8 @@ def test_last_layers_leave_a_frozen_base_whose_features_give_the_same_answers() 
     assert (built.card.parameters, built.card.features.size) == (8 * 3 + 3, 8)
     assert model.infer(model.after_base(x)) == pytest.approx(run_as_application(encode(graph.model), x), abs=1e-5)
     packed = imported(graph, last_layers=1, frozen="int8")
-    assert len(packed.data) < len(built.data) / 3
+    original = len(encode(graph.model))
+    assert len(packed.data) - original < (len(built.data) - original) / 3
 
 
 def test_autoencoder_with_a_frozen_base_keeps_its_input_as_the_target() -> None:

@@ -8,16 +8,16 @@ from fleetfed_testing.operator_cases import MARKS, Weights, tf
 
 from fleetfed.models import zoo
 from fleetfed.models.builder.samples import distance
-from fleetfed.models.export import compare
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.integer import make_integer_file
 from fleetfed.models.importer.build import build
 from fleetfed.models.importer.network import read_network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.write_back import write_back
+from fleetfed.shared.model import ordinary
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.model.write_back import write_back
 
 pytestmark = MARKS
 keras = tf.keras
@@ -144,9 +144,9 @@ def in_litert(file, x):
     (fed,), (output,) = interpreter.get_input_details(), interpreter.get_output_details()
     results = []
     for example in x:
-        interpreter.set_tensor(fed["index"], compare.quantized(example[None], fed))
+        interpreter.set_tensor(fed["index"], ordinary.quantized(example[None], fed))
         interpreter.invoke()
-        results.append(compare.real_values(interpreter.get_tensor(output["index"]), output))
+        results.append(ordinary.real_values(interpreter.get_tensor(output["index"]), output))
     return np.concatenate(results)
 
 
@@ -157,9 +157,9 @@ def in_micro(file, x):
     (fed,), (output,) = layout.get_input_details(), layout.get_output_details()
     results = []
     for example in x:
-        micro.set_input(compare.quantized(example[None], fed), 0)
+        micro.set_input(ordinary.quantized(example[None], fed), 0)
         micro.invoke()
-        results.append(compare.real_values(micro.get_output(0), output))
+        results.append(ordinary.real_values(micro.get_output(0), output))
     return np.concatenate(results)
 
 
@@ -180,7 +180,7 @@ def structure(file):
 def test_written_back_file_keeps_its_structure_and_matches_the_trained_model(name, form):
     original = converted(name, form)
     x, built, file, scores = imported(name, form)
-    written = write_back(original, file, built.card).data
+    written = write_back(file, built.card).data
     assert len(written) == len(original)
     assert structure(written) == structure(original)
     error = distance(in_litert(written, x), scores)
@@ -195,7 +195,7 @@ def test_written_back_file_keeps_its_structure_and_matches_the_trained_model(nam
 def test_untrained_model_is_written_back_unchanged(form):
     original = converted("signal", form)
     built = build(original, ImportOptions(name="signal"))
-    assert write_back(original, built.data, built.card).data == original
+    assert write_back(built.data, built.card).data == original
 
 
 def test_legacy_uint8_file_trains_and_is_written_back():
@@ -213,7 +213,7 @@ def test_legacy_uint8_file_trains_and_is_written_back():
     assert {each.dtype.name for each in read_network(original).tensors} == {"uint8", "int32"}
     built = build(original, ImportOptions(name="legacy", examples=x))
     file, scores = trained(built, x)
-    error = distance(in_litert(write_back(original, file, built.card).data, x), scores)
+    error = distance(in_litert(write_back(file, built.card).data, x), scores)
     assert error < min(TOLERANCES["uint8"], distance(in_litert(original, x), scores) / 2)
 
 

@@ -5,9 +5,9 @@ from fleetfed_testing.deployed import imported, run_as_application
 from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 from fleetfed.models.export.graph import Operator, encode
-from fleetfed.models.importer.write_back import write_back
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.model.write_back import write_back
 
 
 def test_vector_that_is_added_to_a_matrix_product_learns_as_its_bias_and_is_written_back() -> None:
@@ -19,5 +19,5 @@ def test_vector_that_is_added_to_a_matrix_product_learns_as_its_bias_and_is_writ
     assert {slot.name for slot in built.card.tensors} == {"batch_matmul_0/right", "batch_matmul_0/bias"}
     trained = bytearray(built.data)
     write_weights(trained, built.card.table, read_weights(trained, built.card.table) + np.float32(0.5))
-    found = run_as_application(write_back(original, bytes(trained), built.card).data, x)
+    found = run_as_application(write_back(bytes(trained), built.card).data, x)
     np.testing.assert_allclose(found.reshape(4, 3), Model(bytes(trained), built.card).infer(x), atol=1e-5)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from fleetfed.models.builder import BuiltModel
 from fleetfed.models.export.graph import Graph, Operator, encode, interpreter_of
 from fleetfed.models.importer.build import build
 from fleetfed.models.importer.options import ImportOptions
+from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 DIGITS_INT8: Final = Path(__file__).parents[3] / "examples" / "deployed" / "digits_int8.tflite"
@@ -23,12 +25,36 @@ def imported(file: bytes | Graph, **options: Any) -> BuiltModel:
     return build(file if isinstance(file, bytes) else encode(file.model), ImportOptions(name="model", **options))
 
 
+def changed(built: BuiltModel, change: Callable[[Any], Any]) -> bytes:
+    """Return a model's file with a function applied to its flat vector of weights."""
+    data = bytearray(built.data)
+    write_weights(data, built.card.table, change(read_weights(data, built.card.table)))
+    return bytes(data)
+
+
 def digits(start: int, stop: int, shift: int = 0) -> tuple[Any, Any]:
     """Return some digits, shifted to the right, and their labels."""
     from sklearn.datasets import load_digits
 
     x, y = load_digits(return_X_y=True)
     return np.roll((x[start:stop] / 16).astype(np.float32).reshape(-1, 8, 8, 1), shift, 2), y[start:stop]
+
+
+def digit_pictures(start: int, stop: int, shift: int = 0) -> tuple[Any, Any]:
+    """Like `digits`, with bytes from 0 to 255."""
+    x, y = digits(start, stop, shift)
+    return np.rint(x * 255).astype(np.uint8), y
+
+
+def save_pictures(directory: Path, pictures: Any, labels: Any, *, devices: int = 0) -> Path:
+    """Write ``CLASS/N.png``, or ``DEVICE/CLASS/N.png`` for some devices, and return the directory."""
+    from PIL import Image
+
+    for at, (picture, label) in enumerate(zip(pictures, labels, strict=True)):
+        parent = directory / (f"camera-{at % devices}" if devices else "") / str(label)
+        parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(picture.squeeze()).save(parent / f"{at}.png")
+    return directory
 
 
 def dense(graph: Graph, source: int, units: int, *, relu: bool = False) -> int:

@@ -17,6 +17,7 @@ from fleetfed.shared.model.interpreter import Adam, Model, Optimizer, Sgd
 from fleetfed_testing.model_cases import TOLERANCE, worst
 
 DIRECTORY = Path(os.environ.get("FLEETFED_MODEL_CASES", "/nonexistent")) / "imported"
+IS_KEPT = "FLEETFED_MODEL_CASES" in os.environ
 OPTIMIZERS: dict[str, Optimizer] = {
     "sgd": Sgd(lr=0.05, momentum=0.9, clip_norm=0.1),
     # With a tiny epsilon, a step along a gradient of almost zero would be the sign of a rounding error.
@@ -26,7 +27,7 @@ OPTIMIZERS: dict[str, Optimizer] = {
 
 def leave_and_check(built: Any, name: str, fallback: Path, expected: dict[str, Any]) -> None:
     """Save a built model with what `check` expects of it, in ``fallback`` if FLEETFED_MODEL_CASES is not set."""
-    directory = DIRECTORY if "FLEETFED_MODEL_CASES" in os.environ else fallback
+    directory = DIRECTORY if IS_KEPT else fallback
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{name}.tflite"
     path.write_bytes(built.data)

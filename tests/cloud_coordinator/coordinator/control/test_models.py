@@ -8,7 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pytest
 from fleetfed_testing.coordinator_harness import World, facts
+from fleetfed_testing.deployed import DIGITS_INT8, changed, digit_pictures, imported
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model, write_model
 
@@ -193,3 +195,25 @@ async def test_switching_architecture_cannot_bypass_the_step_limit(world: World,
     # The policy never named the first architecture.
     for back in (await world.ask(Command.MODEL_ROLLBACK, version=1), await world.ask(Command.RELEASE_ROLLBACK)):
         assert "allow-model" in back.detail
+
+
+async def status_warnings(world: World) -> str:
+    return " ".join((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+
+
+@pytest.mark.parametrize(("classes", "accuracy", "warns"), [(0, 0.12, True), (0, 0.5, False), (10, 0.12, False)])
+async def test_status_warns_only_of_a_trained_head_that_devices_score_near_chance(
+    world: World, tmp_path: Path, classes: int, accuracy: float, warns: bool
+) -> None:
+    await world.publish(imported(DIGITS_INT8.read_bytes(), classes=classes).save(tmp_path))
+    world.coordinator.registry.add_metrics({"holdout_accuracy": accuracy})
+    assert ("near chance" in await status_warnings(world)) == warns
+
+
+async def test_versions_show_their_agreement_and_a_large_fall_only_warns(world: World, tmp_path: Path) -> None:
+    built = imported(DIGITS_INT8.read_bytes(), examples=digit_pictures(0, 64)[0], rehearse=True, last_layers=1)
+    assert (await world.publish(built.save(tmp_path))).result["metrics"]["agreement"] == 1
+    assert "forgotten" not in await status_warnings(world)
+    ruined = replace(built, data=changed(built, np.negative))
+    assert (await world.publish(ruined.save(tmp_path))).result["metrics"]["agreement"] == 0
+    assert "forgotten" in await status_warnings(world)

@@ -10,12 +10,15 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.deployed import DIGITS_INT8, changed, imported
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage
 from fleetfed.models import zoo
+from fleetfed.models.builder import BuiltModel
 from fleetfed.models.export.inference import make_inference_file
+from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import MessageKind, check_body, parse_header
@@ -31,9 +34,9 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await world.close()
 
 
-def release(world: World, version: int, *, fraction: float = 1.0) -> bytes:
+def release(world: World, version: int, *, fraction: float = 1.0, model: BuiltModel | None = None) -> bytes:
     """Release a real model, whose weights depend on the version; return its file."""
-    model, registry = zoo.load("digits", seed=version), world.coordinator.registry
+    model, registry = model or zoo.load("digits", seed=version), world.coordinator.registry
     file, card = make_publishable(model.data, level=1), make_publishable(model.card.encode())
     world.coordinator.context.blobs.put(file.data, card.data)
     sha256 = hashlib.sha256(model.data).digest()
@@ -131,3 +134,9 @@ async def test_a_release_that_cannot_be_exported_is_logged_and_withdraws_the_las
     await world.settle()
     assert f"version 3 is not published for microcontrollers: its export has {size} bytes" in caplog.text
     assert held(world) == {}
+
+
+async def test_imported_model_is_published_as_its_written_back_file(world: World) -> None:
+    built = imported(DIGITS_INT8.read_bytes())
+    trained = release(world, 2, model=replace(built, data=changed(built, lambda weights: weights * 2)))
+    assert (await published(world))[2] == write_back(trained, built.card).data

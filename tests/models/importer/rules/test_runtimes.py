@@ -4,7 +4,7 @@
 """
 
 import pytest
-from fleetfed_testing import imported_cases
+from fleetfed_testing import imported_cases, written_back
 
 PATHS = sorted(imported_cases.DIRECTORY.glob("*.tflite"))
 
@@ -17,3 +17,13 @@ def test_imported_cases_include_operators_and_training():
 @pytest.mark.parametrize("path", PATHS, ids=[path.stem for path in PATHS])
 def test_imported_case_in_the_installed_runtime_matches_tensorflow(path):
     imported_cases.check(path)
+
+
+@pytest.mark.tensorflow
+@pytest.mark.skipif(not imported_cases.IS_KEPT, reason="FLEETFED_MODEL_CASES is not set; run `make test-models`")
+def test_write_back_with_the_installed_runtime_gives_the_same_bytes_and_they_run():
+    directory = imported_cases.DIRECTORY / "written-back"
+    # `make test-builder` comes first. The environment of tflite-runtime cannot import a model.
+    if not directory.exists():
+        written_back.leave(directory)
+    written_back.check(directory)

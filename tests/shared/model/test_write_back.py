@@ -1,29 +1,26 @@
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from fleetfed_testing.command_line import call
-from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application
+from fleetfed_testing.deployed import DIGITS_INT8, changed, digits, imported, perceptron, run_as_application
 from fleetfed_testing.small_graphs import Writer, numbers
 
 import fleetfed
 from fleetfed.models import zoo
 from fleetfed.models.export.graph import encode, parse
 from fleetfed.models.importer.layers import Layer, find_layers, gain_of
-from fleetfed.models.importer.network import ABSENT, Grid, Network, Node, Stored, read_network
-from fleetfed.models.importer.write_back import _store_layer, write_back
+from fleetfed.models.importer.network import ABSENT, Network, Node, read_network
+from fleetfed.models.importer.origin import place_of
 from fleetfed.sdk.run import Run
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard, file_fields
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.model.stored import Grid, Stored
+from fleetfed.shared.model.write_back import _store_layer, write_back
 
 ORIGINAL = DIGITS_INT8.read_bytes()
-
-
-def changed(built, change):
-    data = bytearray(built.data)
-    write_weights(data, built.card.table, change(read_weights(data, built.card.table)))
-    return bytes(data)
 
 
 def activation_scales(file: bytes) -> list[bytes]:
@@ -38,9 +35,10 @@ def test_gains_are_those_with_which_earlier_versions_have_imported_the_file() ->
     assert exponents == [23, 40, 10]
 
 
-def test_untrained_import_gives_back_the_original_bytes() -> None:
-    built = imported(ORIGINAL)
-    assert write_back(ORIGINAL, built.data, built.card).data == ORIGINAL
+@pytest.mark.parametrize("options", [{}, {"examples": numbers(8, 8, 8, 1) % 1}, {"last_layers": 1, "frozen": "int8"}])
+def test_untrained_import_gives_back_the_original_bytes(options) -> None:
+    built = imported(ORIGINAL, **options)
+    assert write_back(built.data, built.card).data == ORIGINAL
 
 
 def test_int8_file_keeps_its_interface_and_gets_the_trained_accuracy() -> None:
@@ -65,7 +63,7 @@ def test_weights_that_outgrow_their_scale_widen_it_instead_of_saturating() -> No
         return weights
 
     trained = changed(built, grow)
-    written = write_back(ORIGINAL, trained, built.card)
+    written = write_back(trained, built.card)
     assert not written.warning
     found = run_as_application(written.data, x)
     assert np.abs(found - Model(trained, built.card).infer(x)).mean() < 0.004
@@ -84,7 +82,7 @@ def test_change_of_less_than_half_a_step_in_every_weight_survives_in_each_filter
         weights[part] -= np.broadcast_to(0.3 * step * np.sign(raw), raw.shape).ravel()
         return weights
 
-    after = read_network(write_back(ORIGINAL, changed(built, lower), built.card).data).tensors[layer.weights["kernel"]]
+    after = read_network(write_back(changed(built, lower), built.card).data).tensors[layer.weights["kernel"]]
     moved = (np.asarray(after.raw, int) - raw).sum(1)
     assert moved == pytest.approx(-0.3 * np.sign(raw).sum(1), abs=0.51)
     assert moved.any()
@@ -95,19 +93,19 @@ def test_float_file_gets_exactly_the_trained_weights() -> None:
     built = imported(original)
     trained = changed(built, lambda weights: weights + numbers(len(weights)) / 10)
     expected = Model(trained, built.card).infer(x)
-    assert run_as_application(write_back(original, trained, built.card).data, x) == pytest.approx(expected, abs=1e-5)
+    assert run_as_application(write_back(trained, built.card).data, x) == pytest.approx(expected, abs=1e-5)
 
 
 def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() -> None:
     built, widened, keras = imported(ORIGINAL), imported(ORIGINAL, add_classes=1), zoo.load("digits")
     with pytest.raises(ConfigError, match="Use the file that was imported"):
-        write_back(ORIGINAL + b"\0", built.data, built.card)
+        Run(model=built.data, card=built.card).to_tflite(__file__)
     with pytest.raises(ConfigError, match="has a new head"):
-        write_back(ORIGINAL, widened.data, widened.card)
+        write_back(widened.data, widened.card)
     with pytest.raises(ConfigError, match="was not imported"):
-        write_back(ORIGINAL, keras.data, keras.card)
+        write_back(keras.data, keras.card)
     with pytest.raises(ConfigError, match="NaN or infinite"):
-        write_back(ORIGINAL, changed(built, lambda weights: weights * np.float32("nan")), built.card)
+        write_back(changed(built, lambda weights: weights * np.float32("nan")), built.card)
 
 
 def test_constant_that_a_layer_after_the_chosen_output_shares_stays_frozen() -> None:
@@ -123,8 +121,9 @@ def test_weights_that_another_subgraph_shares_are_not_written_back() -> None:
     model.subgraphs = [model.subgraphs[0]] * 2
     original = encode(model)
     built = imported(original)
-    with pytest.raises(ConfigError, match="another subgraph"):
-        write_back(original, changed(built, lambda weights: weights + 1), built.card)
+    assert any("Another subgraph" in note for note in built.notes)
+    with pytest.raises(ConfigError, match="does not fit its original"):
+        write_back(changed(built, lambda weights: weights + 1), built.card)
 
 
 def test_weight_without_a_place_and_negative_variance_are_rejected() -> None:
@@ -132,9 +131,9 @@ def test_weight_without_a_place_and_negative_variance_are_rejected() -> None:
     first, *others = built.card.tensors
     renamed = replace(built.card, tensors=(replace(first, name="conv_2d_99/kernel"), *others))
     with pytest.raises(ConfigError, match="no place for weight 'conv_2d_99/kernel'"):
-        write_back(ORIGINAL, built.data, renamed)
+        write_back(built.data, renamed)
     with pytest.raises(ConfigError, match="negative variance"):
-        write_back(ORIGINAL, changed(built, lambda weights: -weights - 1), built.card)
+        write_back(changed(built, lambda weights: -weights - 1), built.card)
 
 
 def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsys) -> None:
@@ -146,7 +145,7 @@ def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsy
     writer.quantize(product, 0.02, 0)
     original.write_bytes(encode(writer.graph.model))
     built = imported(original.read_bytes())
-    assert not write_back(original.read_bytes(), built.data, built.card).warning
+    assert not write_back(built.data, built.card).warning
 
     run = Run(model=changed(built, lambda weights: 2 * weights), card=built.card)
     with pytest.warns(UserWarning, match="clipped.* 2 of 6 in batch_matmul_0/right"):
@@ -154,6 +153,62 @@ def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsy
     trained = run.save(tmp_path / "trained.tflite")
     _, said = call(capsys, "model", "export", trained, "--into", original, "--out", tmp_path / "new.tflite")
     assert "2 of 6 in batch_matmul_0/right" in said["warning"]
+
+
+def test_only_weights_and_their_scales_change_and_an_appended_archive_stays() -> None:
+    original = ORIGINAL + b"packed labels"
+    built = imported(original, examples=digits(0, 8)[0])
+    written = write_back(changed(built, lambda weights: weights * 3), built.card).data
+
+    def without_weights(file: bytes) -> bytearray:
+        content = bytearray(file)
+        model = parse(content)
+        for tensor in model.subgraphs[0].tensors:
+            if model.buffers[tensor.buffer].data is not None and tensor.quantization.scale is not None:
+                model.buffers[tensor.buffer].data[:] = tensor.quantization.scale[:] = 0
+        return content
+
+    assert written != original
+    assert without_weights(written) == without_weights(original)
+
+
+def test_card_covers_the_original_and_rejects_one_among_the_weights() -> None:
+    built = imported(ORIGINAL)
+    card, origin = built.card, built.card.origin
+    assert origin is not None
+    with pytest.raises(ConfigError, match="SHA-256 of the graph"):
+        write_back(built.data[:-1] + b"!", card)
+    for offset in (card.tensors[0].offset, origin.file.offset + 1):
+        moved = replace(card, origin=replace(origin, file=replace(origin.file, offset=offset)))
+        with pytest.raises(RemoteProtocolError, match="between the last weight and the end"):
+            ModelCard.decode(moved.encode())
+
+
+@pytest.mark.parametrize(("kernel", "problem"), [(0, "is not a weight"), (9999, "entry 9,999"), (1, "overlap")])
+def test_card_that_names_an_activation_no_tensor_or_another_layers_kernel_is_rejected(kernel, problem) -> None:
+    built = imported(perceptron(4, 4, 4))
+    assert built.card.origin is not None
+    first, second = built.card.origin.layers
+    layers = first, replace(second, weights=second.weights | {"kernel": kernel})
+    with pytest.raises(ConfigError, match=problem):
+        write_back(built.data, replace(built.card, origin=replace(built.card.origin, layers=layers)))
+
+
+def test_weights_that_overflow_are_rejected() -> None:
+    built = imported(ORIGINAL)
+    with pytest.raises(ConfigError, match="too large"):
+        write_back(changed(built, lambda weights: np.full_like(weights, 3e38)), built.card)
+
+
+def test_corrupt_original_with_a_matching_card_keeps_its_length_or_is_rejected() -> None:
+    built, rng = imported(ORIGINAL), np.random.default_rng(0)
+    trained = changed(built, lambda weights: weights * 2)
+    for _ in range(300):
+        data = np.frombuffer(trained, np.uint8).copy()
+        data[-rng.integers(1, len(ORIGINAL), 20)] = rng.integers(0, 256, 20)
+        card = replace(built.card, **file_fields(data.tobytes(), built.card.tensors))
+        with suppress(ConfigError):
+            assert len(write_back(data.tobytes(), card).data) == len(ORIGINAL)
 
 
 def constant(dtype, *shape, scales=1, zero=0):
@@ -170,7 +225,10 @@ def store(tensors, *, kind="FULLY_CONNECTED", uses=1, **values):
     node = Node(number=0, kind=kind, inputs=(ABSENT, *range(len(tensors))), outputs=())
     layer = Layer(nodes=[node] * uses, weights={role: number for number, role in enumerate(values)})
     network = Network(tensors=tensors, nodes=layer.nodes, inputs={}, outputs={})
-    return _store_layer(network, layer, {role: np.array(each, np.float32) for role, each in values.items()})
+    places = {role: tensors[number] for role, number in layer.weights.items()}
+    return _store_layer(
+        place_of(network, layer), places, {role: np.array(each, np.float32) for role, each in values.items()}
+    )
 
 
 @pytest.mark.parametrize("scales", [[2, 1, 4], [4]], ids=["per filter", "per tensor"])

@@ -1,0 +1,63 @@
+"""Make the file that applications get for a version of an imported model. This runs in the training process."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.device.training.trainer import HeldBackError
+from fleetfed.shared.errors import ConfigError, HeldBack
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.model.write_back import write_back
+
+_log = logging.getLogger(__name__)
+
+_KEPT: Final = 2
+"""A release check and a canary each compare two versions."""
+_latest: Final[dict[tuple[bytes, ModelCard], bytes]] = {}
+
+
+def written_back(model: Path | bytes, card: ModelCard) -> bytes:
+    """Return the original file with the weights of a trainable one. The latest results are kept.
+
+    Raises:
+        HeldBackError: `NOT_WRITTEN_BACK`. It never depends on the device's data.
+    """
+    try:
+        trained = map_file(model) if isinstance(model, Path) else model
+        key = hashlib.sha256(trained).digest(), card
+        data = _latest.pop(key, None)
+        if data is None:
+            written = write_back(trained, card)
+            data = written.data
+            if written.warning:
+                _log.warning("%s", written.warning)
+    except ConfigError as error:
+        raise HeldBackError(HeldBack.NOT_WRITTEN_BACK, str(error)[:300]) from error
+    _latest[key] = data
+    for old in list(_latest)[:-_KEPT]:
+        _latest.pop(old, None)
+    return data
+
+
+@contextmanager
+def open_as_application(
+    model: Path | bytes, card: ModelCard, *, threads: int = 1, module: Any = None
+) -> Iterator[Model | OrdinaryModel]:
+    """Open what applications run for a version: its written-back file if it has one, else the file itself.
+
+    Raises:
+        HeldBackError, ConfigError, ValueError, RuntimeError: as `written_back`, `Model` and `OrdinaryModel`.
+    """
+    if card.runs_written_back:
+        yield OrdinaryModel(written_back(model, card), card, num_threads=threads)
+        return
+    with Model(model, card, num_threads=threads, module=module) as runtime:
+        yield runtime

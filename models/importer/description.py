@@ -1,0 +1,117 @@
+"""Complete a network's inputs and outputs with their pixel range and class names. The user's word comes first."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from fleetfed.models.builder.assembly import check_names, describe_input
+from fleetfed.models.builder.pictures import describe_pixels
+from fleetfed.models.importer.interface import End, describe_inputs, describe_outputs
+from fleetfed.models.importer.metadata import Metadata, read_metadata
+from fleetfed.models.importer.network import Network
+from fleetfed.models.importer.options import ImportOptions
+from fleetfed.models.importer.pixel_range import with_pixel_range
+from fleetfed.models.labels import packed_labels, read_label_file
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import Input, Task, main_output
+
+
+class Description:
+    """What the options, an export's card and the file itself give about a model.
+
+    Args:
+        data, original: the file, and the imported part of it.
+        options: the options of the import.
+
+    Attributes:
+        notes: where each fact so far has come from, and what was ignored.
+    """
+
+    def __init__(self, data: bytes, original: Network, options: ImportOptions) -> None:
+        self._data = data
+        self._original = original
+        self._options = options
+        self.notes: list[str] = []
+        try:
+            self._metadata = read_metadata(data)
+        except ValueError as error:
+            self._metadata = Metadata()
+            self.notes.append(f"The file's metadata is corrupt, and is ignored: {error}.")
+
+    def inputs(self, *, is_trained: bool) -> tuple[Input, ...]:
+        """Return the inputs as the card will have them. Raise `ConfigError` if the options do not fit."""
+        network, options = self._original, self._options
+        inputs = list(describe_inputs(network))
+        if options.card is not None and len(options.card.inputs) == len(inputs):
+            known = {each.name: each for each in options.card.inputs}
+            inputs = [known[name] for name in network.inputs]
+        else:
+            for at, number in enumerate(network.inputs.values()):
+                is_given = at == 0 and options.input_range is not None
+                if inputs[at].pixel_rule is not None and not is_given:
+                    declared = self._metadata.pixels.get(number)
+                    inputs[at], reason = with_pixel_range(inputs[at], network, number, declared, is_trained=is_trained)
+                    # An input without a channel axis more often takes sensor windows.
+                    if len(inputs[at].shape) == 3:
+                        self.notes.append(describe_pixels(inputs[at], reason))
+        return describe_input(inputs, options.input_range, options.input_unit, options.columns)
+
+    def outputs(self, network: Network) -> list[End]:
+        """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
+        options, card = self._options, self._options.card
+        task, names = options.task, tuple(options.class_names)
+        keeps_outputs = not (options.has_new_head or options.outputs)
+        if card is not None and len(card.outputs) == 1 and card.classes and keeps_outputs:
+            task, names = task or card.task, names or card.class_names
+        ends = describe_outputs(network, task, options.y)
+        main = _main_end(ends)
+        # Without a softmax or targets, only class names show that an output holds logits.
+        may_be_logits = len(ends) == 1 and not (task or main.output.classes) and options.y is None
+        if not (names or options.has_new_head) and (main.output.classes or may_be_logits):
+            names = self._find_names(main)
+        if names and may_be_logits:
+            ends = describe_outputs(network, Task.CLASSIFICATION, None)
+            main = ends[0]
+        check_names(options.name, names, main.output.classes)
+        named = replace(main, output=replace(main.output, class_names=names))
+        return [named if end is main else end for end in ends]
+
+    def _find_names(self, end: End) -> tuple[str, ...]:
+        classes = end.output.classes or math.prod(end.output.shape)
+        names = self._packed_names(end.tensor, classes) if classes > 1 else ()
+        if not names and end.output.classes:
+            names = self._nearby_names(classes)
+            if not names:
+                self.notes.append("The file does not name its classes. If your data does, pass --label-file.")
+        return names
+
+    def _packed_names(self, tensor: int, classes: int) -> tuple[str, ...]:
+        try:
+            names = packed_labels(self._data, classes, self._metadata.label_files.get(tensor, ""))
+        except ValueError as error:
+            self.notes.append(f"The packed label file is ignored: {error}.")
+            return ()
+        if names:
+            self.notes.append("The class names come from the label file that is packed into the model.")
+        return names
+
+    def _nearby_names(self, classes: int) -> tuple[str, ...]:
+        path = self._options.nearby_labels
+        if path is None or not path.is_file():
+            return ()
+        try:
+            names = read_label_file(path)
+        except ConfigError as error:
+            self.notes.append(f"{error}.")
+            return ()
+        if len(names) != classes:
+            self.notes.append(f"{path} is ignored, because it has {len(names):,} names for {classes:,} classes.")
+            return ()
+        self.notes.append(f"The class names come from {path}, which is next to the model.")
+        return names
+
+
+def _main_end(ends: list[End]) -> End:
+    main = main_output([end.output for end in ends])
+    return next(end for end in ends if end.output is main)

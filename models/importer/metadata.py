@@ -1,0 +1,92 @@
+"""Read the ``TFLITE_METADATA`` of an ordinary file. It is untrusted.
+
+Its schema is metadata_schema.fbs of TensorFlow Lite Support, whose Python package is no longer maintained.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+
+from fleetfed.models.builder.flatfile import content_of
+from fleetfed.models.importer.network import parse_original
+from fleetfed.shared.model.flatbuffer import Table
+from fleetfed.shared.model.pixels import Pixels
+
+# The numbers of fields and of types in that schema.
+_MODEL_SUBGRAPHS: Final = 3
+_SUBGRAPH_INPUTS: Final = 2
+_SUBGRAPH_OUTPUTS: Final = 3
+_TENSOR_PROCESS_UNITS: Final = 4
+_TENSOR_FILES: Final = 6
+_UNIT_TYPE: Final = 0
+_UNIT_OPTIONS: Final = 1
+_NORMALIZATION_MEAN: Final = 0
+_NORMALIZATION_STD: Final = 1
+_FILE_NAME: Final = 0
+_FILE_TYPE: Final = 2
+_NORMALIZATION: Final = 1
+_AXIS_LABELS: Final = 2
+_MOST_ENTRIES: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Metadata:
+    """What a file's metadata gives, by the number of a tensor.
+
+    Attributes:
+        pixels: the range of each input that has a mean and a standard deviation. It may not fit the input.
+        label_files: the name of each output's packed label file. Of several languages, it is the first.
+    """
+
+    pixels: dict[int, Pixels] = field(default_factory=dict)
+    label_files: dict[int, str] = field(default_factory=dict)
+
+
+def read_metadata(data: bytes) -> Metadata:
+    """Return the metadata of a .tflite that `read_network` accepts. It is empty if there is none.
+
+    Raises:
+        ValueError: the metadata is corrupt.
+    """
+    model = parse_original(data)
+    for entry in model.metadata or ():
+        if entry.name == b"TFLITE_METADATA":
+            if entry.buffer >= len(model.buffers):
+                raise ValueError("its buffer does not exist")
+            body = model.subgraphs[0]
+            return parse_metadata(content_of(model.buffers[entry.buffer]), body.inputs.tolist(), body.outputs.tolist())
+    return Metadata()
+
+
+def parse_metadata(content: bytes, inputs: list[int], outputs: list[int]) -> Metadata:
+    """Read the metadata of a graph with these input and output tensors. Raise `ValueError` if it is corrupt."""
+    found = Metadata()
+    for graph in _entries(Table.root(content, b"M001"), _MODEL_SUBGRAPHS)[:1]:
+        for number, tensor in zip(inputs, _entries(graph, _SUBGRAPH_INPUTS), strict=False):
+            for unit in _entries(tensor, _TENSOR_PROCESS_UNITS):
+                options = unit.table(_UNIT_OPTIONS)
+                if options is not None and unit.integer(_UNIT_TYPE, "u1") == _NORMALIZATION:
+                    found.pixels.setdefault(number, _pixels(options))
+        for number, tensor in zip(outputs, _entries(graph, _SUBGRAPH_OUTPUTS), strict=False):
+            for file in _entries(tensor, _TENSOR_FILES):
+                if file.integer(_FILE_TYPE, "i1") == _AXIS_LABELS:
+                    found.label_files.setdefault(number, file.vector(_FILE_NAME, "u1")[:1000].tobytes().decode())
+    return found
+
+
+def _entries(table: Table, vector: int) -> list[Table]:
+    return [table.entry(vector, index) for index in range(min(table.count(vector), _MOST_ENTRIES))]
+
+
+def _pixels(normalization: Table) -> Pixels:
+    mean = normalization.vector(_NORMALIZATION_MEAN, "<f4")[:_MOST_ENTRIES]
+    std = normalization.vector(_NORMALIZATION_STD, "<f4")[:_MOST_ENTRIES]
+    if not (mean.size and std.size and np.isfinite(mean).all() and np.isfinite(std).all() and std.min() > 0):
+        raise ValueError("an input's mean or standard deviation is invalid")
+    black, white = ((byte - mean.astype(np.float64)) / std for byte in (0, 255))
+    if not (np.ptp(black) or np.ptp(white)):
+        black, white = black[:1], white[:1]
+    return Pixels(black=tuple(black.tolist()), white=tuple(white.tolist()))

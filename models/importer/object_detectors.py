@@ -1,0 +1,52 @@
+"""Recognize an object detector. Without a loss for boxes, it would import as a useless regression."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fleetfed.models.importer.network import Network
+from fleetfed.shared.model.pixels import picture_shape
+
+_FEWEST_CANDIDATES: Final = 80
+"""YOLOv8 has 84 candidate boxes for a picture of 64 x 64 pixels."""
+_SMALLEST_CELL: Final = 18
+"""A cell of YOLOv3 has three anchors, each with a box, a confidence and at least one class."""
+
+
+def name_object_detector(network: Network) -> str:
+    """Return the kind of object detector that a network is, or an empty string."""
+    kinds = {node.kind for node in network.nodes}
+    if "TFLite_Detection_PostProcess" in kinds:
+        return "SSD, with the operator TFLite_Detection_PostProcess"
+    if any("NON_MAX_SUPPRESSION" in kind or "NonMaxSuppression" in kind for kind in kinds):
+        return "it ends in non-maximum suppression"
+    inputs = [network.tensors[each].shape[1:] for each in network.inputs.values()]
+    if not any(len(shape) == 3 and picture_shape(shape) for shape in inputs):
+        return ""
+    outputs = [network.tensors[each].shape for each in network.outputs.values()]
+    for count in _joined_candidates(network):
+        having = [shape for shape in outputs if _is_list(shape) and count in shape]
+        if having:
+            return f"{'YOLO' if len(having) == 1 else 'SSD'} or similar, with {count:,} candidate boxes"
+    grids = {shape for shape in outputs if len(shape) == 4 and shape[3] % 3 == 0 and shape[3] >= _SMALLEST_CELL}
+    if len(grids) > 1 and len({shape[3] for shape in grids}) == 1:
+        return "YOLO, with one output for each grid"
+    return ""
+
+
+def _joined_candidates(network: Network) -> list[int]:
+    """Return the lengths of the lists that are joined from grids of different sizes."""
+    varying = network.following(network.inputs.values())
+    counts = []
+    for node in network.nodes:
+        shape = network.tensors[node.outputs[0]].shape
+        if node.kind == "CONCATENATION" and _is_list(shape) and varying.issuperset(node.inputs):
+            count = shape[node.options.get("axis", 0)]
+            if count >= _FEWEST_CANDIDATES and len({network.tensors[each].shape for each in node.inputs}) > 1:
+                counts.append(count)
+    return sorted(counts, reverse=True)
+
+
+def _is_list(shape: tuple[int, ...]) -> bool:
+    """Return whether a tensor has several values for each of several entries, and no further axis."""
+    return len(shape) > 2 and sum(size > 1 for size in shape) == 2

@@ -1,0 +1,161 @@
+"""Show what a model will see of the user's data before it trains, and stop if a trained head only guesses."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from fleetfed.models.builder.pictures import describe_pixels, describe_resizing
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.card import Input, ModelCard
+from fleetfed.shared.model.chance import LIKELY_CAUSES, has_trained_head, is_near_chance
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.scores import answers_of
+from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.system.console import printable
+
+_MOST_SCORED: Final = 400
+_FEWEST_JUDGED: Final = 10
+_MOST_LISTED: Final = 12
+_ONE_CLASS: Final = 0.9
+"""With such a share of one class in the data, a good model and a constant answer cannot be told apart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """What a model sees of some data.
+
+    Attributes:
+        lines: the pixel range, the resizing, the classes and the first score, as sentences.
+        warnings: what training on this data can damage.
+        accuracy: that of a trained head, from 0 to 1; None for other models.
+        guessing: why training should not start, or an empty string.
+    """
+
+    lines: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    accuracy: float | None = None
+    guessing: str = ""
+
+    def check(self, *, allow_low_score: bool) -> None:
+        """Raise `ConfigError` if the model only guesses, unless that is allowed."""
+        if self.guessing and not allow_low_score:
+            raise ConfigError(f"{self.guessing}. To continue anyway, pass --allow-low-score (`allow_low_score=True`)")
+
+
+def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> Preview:
+    """Read each device's data as it does, one at a time, and score a trained head on about 400 of its examples.
+
+    The result is empty for a model that has neither pictures nor a trained head.
+
+    Raises:
+        ConfigError: the data cannot be read or does not fit the model, or the model cannot be written back.
+    """
+    is_trained = has_trained_head(file, card)
+    takes_pictures = card.series is None and any(each.pixel_rule for each in card.inputs)
+    if not sources or not (is_trained or takes_pictures):
+        return Preview()
+    parts = _read(sources, card)
+    if not is_trained:
+        lines = list(_describe_pictures(card, next(parts)))
+        return Preview(lines + _describe_classes(card) if lines else [])
+
+    model = OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
+    rng = np.random.default_rng(0)
+    lines, labels, answers = [], [], []
+    counts: Counter[int] = Counter()
+    for data in parts:
+        lines = lines or list(_describe_pictures(card, data))
+        counts.update(part_of(data.y, card.output.name).tolist())
+        for index in rng.permutation(len(data))[: math.ceil(_MOST_SCORED / len(sources))]:
+            x, y = data.batch(index[None])
+            labels.append(part_of(y, card.output.name)[0])
+            answers.append(answers_of(card.output, part_of(model.infer(x), card.output.name))[0])
+    present = [number for number in range(card.classes) if counts[number]]
+    lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {_list_classes(card, present)}.")
+    scored = _judge(card, np.array(labels), np.array(answers))
+    return replace(scored, lines=lines + scored.lines, warnings=_warn_of_forgetting(card, counts))
+
+
+def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
+    """Return and raise as `preview`, for one device's data or for a directory with that of each."""
+    card = datasets.name_columns(file, card, str(path), None)
+    sources = {name: DataSource(DataConfig(path=each)) for name, each in datasets.paths_of(path).items()}
+    return preview(file, card, sources)
+
+
+def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
+    """Return what a model with these inputs will do with pictures, and its classes if it has a card already."""
+    lines = []
+    for each in inputs:
+        if each.pixel_rule is not None and len(each.shape) == 3:
+            lines += [describe_resizing(each), describe_pixels(each)]
+    return Preview(lines + (_describe_classes(card) if card else []))
+
+
+def _describe_classes(card: ModelCard) -> list[str]:
+    return [f"Classes: {_list_classes(card, range(card.classes))}."] if card.class_names else []
+
+
+def _read(sources: Mapping[str, DataSource], card: ModelCard) -> Iterator[Dataset]:
+    for device, source in sources.items():
+        try:
+            yield dataset.load(source.config, card, arrays=source.arrays)
+        except ConfigError as error:
+            error.add_note(f"This happened on device {device}.")
+            raise
+
+
+def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
+    for each in card.inputs:
+        if each.name in data.pixels:
+            yield describe_resizing(each)
+            yield describe_pixels(each)
+
+
+def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
+    shown = []
+    for number in numbers[:_MOST_LISTED]:
+        name = printable(card.class_names[number].partition(", ")[0]) if card.class_names else ""
+        shown.append(f"{name} = {number}" if name else str(number))
+    more = len(numbers) - len(shown)
+    return ", ".join(shown) + (f" and {more:,} more" if more else "")
+
+
+def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
+    accuracy = float(np.mean(labels == answers))
+    chance = 1 / card.classes
+    classes, counts = np.unique(labels, return_counts=True)
+    if counts.max() < _ONE_CLASS * len(labels):
+        # With a wrong pixel range, a model tends to give one answer. That may be a class of which the data has many.
+        shuffled = np.dot(counts / len(labels), [np.mean(answers == each) for each in classes])
+        chance = max(chance, float(shuffled))
+    score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
+    guessing = ""
+    if len(labels) >= _FEWEST_JUDGED and is_near_chance(accuracy, chance):
+        guessing = f"model {card.name} is trained, but scores near chance: {score}. {LIKELY_CAUSES}"
+    return Preview([f"Before training, the model scores {score}."], accuracy=accuracy, guessing=guessing)
+
+
+def _warn_of_forgetting(card: ModelCard, counts: Counter[int]) -> list[str]:
+    missing = [number for number in range(card.classes) if not counts[number]]
+    if not missing or card.rehearsal is not None:
+        return []
+    remedy = "Add examples of them"
+    if card.is_imported:
+        remedy += ", or build the model with --examples and --rehearse"
+    lacking = f"the data lacks {len(missing):,} of the model's classes ({_list_classes(card, missing)})"
+    return [f"{lacking}. Training can ruin them, and the fleet's scores will not show that. {remedy}"]

@@ -1,0 +1,70 @@
+"""Read the examples that an import has put into a model file, and measure a version's agreement on them.
+
+A fleet that sees only some classes makes a model forget the others. Mixing old examples into every batch prevents most
+of that (Buzzega et al. 2020, "Dark Experience for General Continual Learning").
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from fleetfed.shared.data import inputs
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.scores import answers_of, score_examples
+from fleetfed.shared.wire.metric import AGREEMENT
+
+_LOW_AGREEMENT: Final = 0.6
+"""A version that has kept its classes still differs on about a fifth: there the original is unsure, and often wrong."""
+
+
+def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, Dataset]:
+    """Return the training and the held-out examples of a file whose card has a ``rehearsal``. Targets are logits.
+
+    Raises:
+        ConfigError: they do not fit the model.
+    """
+    rehearsal = card.rehearsal
+    assert rehearsal is not None
+    x = np.frombuffer(rehearsal.x.read(file), rehearsal.dtype).reshape(-1, *card.input_shape)
+    y = np.frombuffer(rehearsal.y.read(file), np.float32).reshape(-1, *card.output.shape)
+    try:
+        fitted = inputs.fit({"x": x}, card.inputs, scale=0.0, where=f"the rehearsal examples of model {card.name}")
+    except ConfigError as error:
+        # A `DataError` would blame the device's own data.
+        raise ConfigError(str(error)) from error
+    whole = Dataset.of_inputs(fitted, y)
+    training, held_out = np.split(np.arange(len(whole)), [rehearsal.training])
+    return whole.take(training), whole.take(held_out)
+
+
+def measure_agreement(file: bytes, card: ModelCard) -> dict[str, float]:
+    """Return as `AGREEMENT` how often a version gives the original's answer, from 0 to 1; nothing without rehearsal.
+
+    Raises:
+        ConfigError: as `read_rehearsal`, or no TFLite runtime is installed.
+    """
+    if card.rehearsal is None:
+        return {}
+    _, held_out = read_rehearsal(file, card)
+    x, logits = held_out.batch(np.arange(len(held_out)))
+    y = answers_of(replace(card.output, probabilities=False), logits)
+    with Model(file, card) as model:
+        return {AGREEMENT: float(score_examples(card, model.infer(x, chunk=1), x, y).mean())}
+
+
+def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:
+    """Return a warning if the metrics of the latest version show a large fall of its agreement."""
+    if metrics.get(AGREEMENT, 1.0) >= _LOW_AGREEMENT:
+        return []
+    warning = (
+        f"the latest version agrees with the original file on less than {_LOW_AGREEMENT:.0%} of the held-out rehearsal "
+        "examples, so it may have forgotten classes. Lower learning_rate, or import the file with more --examples"
+    )
+    return [warning]

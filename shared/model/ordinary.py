@@ -1,0 +1,83 @@
+"""Run an original or written-back file as an application does, with the inputs and outputs of its trainable model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.arrays import Array, join, part_of
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.runtime import make_interpreter
+
+
+class OrdinaryModel:
+    """An ordinary file in an interpreter. Real values go in and come out. Not for use by two threads at once.
+
+    Args:
+        file: the original, or a result of `write_back`.
+        card: the card of the trainable model. It must have an ``origin``.
+        num_threads: the runtime's thread count.
+
+    Raises:
+        ConfigError: no runtime is installed.
+        ValueError, RuntimeError: the runtime rejects the file. The methods raise these too.
+    """
+
+    def __init__(self, file: bytes, card: ModelCard, *, num_threads: int = 1) -> None:
+        origin = card.origin
+        assert origin is not None
+        self.card = card
+        interpreter = make_interpreter(model_content=file, num_threads=num_threads)
+        if not set(origin.outputs) <= {each["index"] for each in interpreter.get_output_details()}:
+            # The runtime would reuse the memory of an inner tensor.
+            interpreter = make_interpreter(model_content=file, delegate=False, experimental_preserve_all_tensors=True)
+        details = {each["index"]: each for each in interpreter.get_tensor_details()}
+        inputs = {each["index"] for each in interpreter.get_input_details()}
+        if inputs != set(origin.inputs) or not details.keys() >= set(origin.outputs):
+            raise ValueError("the original file has other inputs or outputs than the card")
+        interpreter.allocate_tensors()
+        self._interpreter = interpreter
+        self._inputs = {each.name: details[at] for each, at in zip(card.inputs, origin.inputs, strict=True)}
+        self._outputs = [details[at] for at in origin.outputs]
+
+    def infer(self, x: Array, *, chunk: int = 1) -> Array:
+        """Return the outputs as `Model.infer` does. The file takes one example at a time, whatever ``chunk`` is."""
+        outputs = self.run(**{name: part_of(x, name) for name in self._inputs})
+        return join(outputs) if len(outputs) > 1 else outputs["scores"]
+
+    def run(self, /, **inputs: Array) -> dict[str, NDArray[np.float32]]:
+        """Take and return arrays of shape (n, ...) by name, as the trainable file's signature ``infer`` does."""
+        interpreter = self._interpreter
+        count = len(inputs[self.card.inputs[0].name])
+        outputs = {each.name: np.empty((count, *each.shape), np.float32) for each in self.card.outputs}
+        for at in range(count):
+            # An LSTM keeps its state between calls.
+            interpreter.reset_all_variables()
+            for name, detail in self._inputs.items():
+                interpreter.set_tensor(detail["index"], quantized(inputs[name][at], detail).reshape(detail["shape"]))
+            interpreter.invoke()
+            for values, detail in zip(outputs.values(), self._outputs, strict=True):
+                values[at] = real_values(interpreter.get_tensor(detail["index"]), detail).reshape(values.shape[1:])
+        return outputs if len(outputs) > 1 else {"scores": outputs[self.card.output.name]}
+
+
+def quantized(values: Array, detail: dict[str, Any]) -> Array:
+    """Return real values as a tensor with these details of the interpreter stores them."""
+    scale, zero = detail["quantization"]
+    if not scale:
+        return np.asarray(values, detail["dtype"])
+    limits = np.iinfo(detail["dtype"])
+    whole: Array = np.clip(np.rint(values / scale) + zero, limits.min, limits.max).astype(detail["dtype"])
+    return whole
+
+
+def real_values(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
+    """Undo `quantized`."""
+    scale, zero = detail["quantization"]
+    real: NDArray[np.float32] = values.astype(np.float32)
+    if scale:
+        real -= np.float32(zero)
+        real *= np.float32(scale)
+    return real

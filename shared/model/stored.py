@@ -1,0 +1,135 @@
+"""The tensors of an ordinary .tflite, as views of the file's bytes. This needs no TFLite schema or runtime."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.flatbuffer import Table, view
+
+# The numbers of fields and of types in TFLite's schema.fbs, which never change.
+_MODEL_SUBGRAPHS: Final = 2
+_MODEL_BUFFERS: Final = 4
+_SUBGRAPH_TENSORS: Final = 0
+_TENSOR_SHAPE: Final = 0
+_TENSOR_TYPE: Final = 1
+_TENSOR_BUFFER: Final = 2
+_TENSOR_QUANTIZATION: Final = 4
+_QUANTIZATION_SCALE: Final = 2
+_QUANTIZATION_ZERO: Final = 3
+_QUANTIZATION_AXIS: Final = 6
+_BUFFER_DATA: Final = 0
+_BUFFER_OFFSET: Final = 1
+_BUFFER_SIZE: Final = 2
+_WEIGHT_TYPES: Final = {0: "<f4", 1: "<f2", 2: "<i4", 3: "u1", 4: "<i8", 7: "<i2", 9: "i1"}
+_MOST_AXES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Grid:
+    """The quantization of a tensor: ``real = (stored - zero) * scale``. Both arrays broadcast against the tensor."""
+
+    scale: NDArray[np.float32]
+    zero: NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """One tensor of the file.
+
+    Attributes:
+        name: its name, for messages.
+        shape: its shape for one call of the model.
+        dtype: its type; ``object`` for one that cannot be read, such as strings, int4 or a sparse constant.
+        raw: the stored values of a constant, as a view of the file; None for other tensors.
+        grid: its quantization, or None.
+        is_own: whether it is a constant that shares neither its bytes nor its scales with another tensor.
+        is_resizable: whether an application chooses the length of an axis other than the first.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any] = field(default_factory=lambda: np.dtype(np.float32))
+    raw: NDArray[Any] | None = None
+    grid: Grid | None = None
+    is_own: bool = False
+    is_resizable: bool = False
+
+    @property
+    def is_real(self) -> bool:
+        """Whether it holds real numbers, and not indices or truth values."""
+        return self.dtype.kind == "f" or self.grid is not None
+
+    @property
+    def limits(self) -> tuple[float, float]:
+        """The smallest and the largest real value that it can hold."""
+        if self.grid is None:
+            return -np.inf, np.inf
+        integers = np.iinfo(self.dtype)
+        low, high = ((end - self.grid.zero) * self.grid.scale for end in (integers.min, integers.max))
+        return float(low.min()), float(high.max())
+
+    def values(self) -> NDArray[Any]:
+        """Return the values of a constant, as float32 if they are real numbers."""
+        assert self.raw is not None
+        if self.grid is not None:
+            return np.asarray((self.raw - self.grid.zero) * self.grid.scale, np.float32)
+        return self.raw.astype(np.float32) if self.is_real else self.raw
+
+
+def make_grid(scale: NDArray[np.float32], zero: NDArray[np.int64], axis: int, shape: tuple[int, ...]) -> Grid | None:
+    """Return the quantization of a tensor with this shape from the file's vectors, or None if it has none.
+
+    Raises:
+        ValueError: the scales are invalid, or do not fit the shape.
+    """
+    # Some converters write a scale of 0 for a tensor that is not quantized.
+    if not scale.any():
+        return None
+    sizes = [1] * len(shape)
+    if len(scale) > 1:
+        # Old converters give a bias the axis of its kernel.
+        axis = min(axis, len(shape) - 1)
+        if axis < 0:
+            raise ValueError("the quantization scales belong to no axis")
+        sizes[axis] = shape[axis]
+    if not (np.isfinite(scale) & (scale >= 0)).all():
+        raise ValueError("a quantization scale is negative or not finite")
+    return Grid(scale.reshape(sizes), np.resize(zero, sizes))
+
+
+def read_weight(file: bytearray, number: int) -> Stored:
+    """Return a constant of the main subgraph. Its values and scales are writable views of the file.
+
+    Raises:
+        ValueError: the file is corrupt, or the tensor is not a constant of real numbers.
+    """
+    model = Table.root(file, b"TFL3")
+    tensor = model.entry(_MODEL_SUBGRAPHS, 0).entry(_SUBGRAPH_TENSORS, number)
+    content = _content(model.entry(_MODEL_BUFFERS, tensor.integer(_TENSOR_BUFFER, "<u4")))
+    dtype = _WEIGHT_TYPES.get(tensor.integer(_TENSOR_TYPE, "i1"))
+    shape = tensor.vector(_TENSOR_SHAPE, "<i4")
+    if dtype is None or not content.size or len(shape) > _MOST_AXES:
+        raise ValueError(f"tensor {number} is not a weight")
+    raw = content.view(dtype).reshape(shape.tolist())
+    grid = None
+    quantization = tensor.table(_TENSOR_QUANTIZATION)
+    if quantization is not None and raw.dtype.kind != "f":
+        scale = quantization.vector(_QUANTIZATION_SCALE, "<f4")
+        zero = quantization.vector(_QUANTIZATION_ZERO, "<i8")
+        grid = make_grid(scale, zero, quantization.integer(_QUANTIZATION_AXIS, "<i4"), raw.shape)
+    stored = Stored(name=str(number), shape=raw.shape, dtype=raw.dtype, raw=raw, grid=grid)
+    if not stored.is_real:
+        raise ValueError(f"tensor {number} holds indices, not weights")
+    return stored
+
+
+def _content(buffer: Table) -> NDArray[Any]:
+    offset = buffer.integer(_BUFFER_OFFSET, "<u8")
+    # A converter may store buffers after the FlatBuffer.
+    if offset > 1:
+        return view(buffer.data, offset, "u1", buffer.integer(_BUFFER_SIZE, "<u8"))
+    return buffer.vector(_BUFFER_DATA, "u1")

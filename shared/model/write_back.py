@@ -1,0 +1,261 @@
+"""Write trained weights into the file that a model was imported from.
+
+Only weights and their quantization scales change, in place. The ranges of all activations stay valid, because training
+clipped to them. So no calibration data is needed, and the operators, the length and the metadata of the file stay.
+
+The card names tensors, not offsets. Those come from the original's own tables, and each is checked.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.attachments import OriginLayer
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.flatbuffer import address_of
+from fleetfed.shared.model.stored import Stored, read_weight
+from fleetfed.shared.model.table import read_weights, split_weights
+
+KERNEL: Final = "kernel"
+BIAS: Final = "bias"
+NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
+"""The roles of a batch normalization's weights."""
+EPSILON: Final = 1e-3
+"""Of batch normalization, as in Keras."""
+
+Floats = NDArray[np.float32]
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenBack:
+    """An original file with trained weights.
+
+    Attributes:
+        data: the file.
+        warning: names the weights that were clipped; empty if there are none.
+    """
+
+    data: bytes
+    warning: str
+
+
+def original_of(trained: bytes | memoryview, card: ModelCard) -> bytes:
+    """Return the ordinary file that a trainable one carries. Raise `ConfigError` if it has none."""
+    if card.origin is None:
+        reason = "was not imported from a .tflite file"
+        if card.is_imported:
+            reason = "has a new head, or does not fit its original file for another reason that the import has named"
+        raise ConfigError(f"model {card.name} {reason}. Export it as a new file with `fleetfed model export`")
+    card.check_file(trained)
+    return card.origin.file.read(trained)
+
+
+def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
+    """Return the file that a model was imported from, with the model's weights.
+
+    Args:
+        trained: any version of the trainable file. The first one gives the original, byte for byte.
+        card: that file's card.
+
+    Raises:
+        ConfigError: the model has no original, its card does not fit that, or the original cannot hold its weights.
+    """
+    content = bytearray(original_of(trained, card))
+    assert card.origin is not None
+    layers = card.origin.layers
+    flat = read_weights(trained, card.table)
+    weights = dict(zip((slot.name for slot in card.tensors), split_weights(flat, card.table), strict=True))
+    clipped = []
+    try:
+        places = _find_places(content, layers, weights)
+        # float32 holds neither a large int32 bias nor a restored normalization exactly.
+        if hash_weights(flat) == card.origin.first_weights:
+            return WrittenBack(bytes(content), "")
+        if not np.isfinite(flat).all():
+            raise ValueError("some weights are NaN or infinite")
+        # An overflow is reported below, by the name of its layer.
+        with np.errstate(all="ignore"):
+            for layer, tensors in zip(layers, places, strict=True):
+                clipped += _store_layer(layer, tensors, _trained_values(layer, tensors, weights))
+    except ValueError as error:
+        raise ConfigError(
+            f"model {card.name} cannot be written back into its original file: {error}. Use an earlier version, or "
+            "import the file again"
+        ) from error
+    warning = (
+        f"weights were clipped to the original file's range: {', '.join(clipped)}. "
+        "Compare the scores with `fleetfed model export --data FILE`"
+    )
+    return WrittenBack(bytes(content), warning if clipped else "")
+
+
+def hash_weights(flat: Floats) -> bytes:
+    """Return the SHA-256 of a flat vector of weights."""
+    return hashlib.sha256(flat.data).digest()
+
+
+def filter_gains(kernel: Floats, *, is_depthwise: bool) -> Floats:
+    """Return the factor by which each filter of an original's kernel is divided for training: about its length.
+
+    A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
+    more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
+    machine computes the same ones. `write_back` computes them again, so this rule must never change.
+    """
+    lengths = np.sqrt(np.square(kernel, dtype=np.float64).sum(_filter_axes(kernel, is_depthwise), keepdims=True))
+    # A dead filter can come back to life.
+    lengths = np.maximum(lengths, max(np.median(lengths) / 10, 1e-6))
+    gains: Floats = np.ldexp(np.ones(lengths.shape, np.float32), np.frexp(lengths / math.sqrt(2))[1])
+    return gains
+
+
+def _filter_axes(kernel: Floats, is_depthwise: bool) -> tuple[int, ...]:
+    """Return the axes of a kernel over which one filter extends."""
+    return (0, 1, 2) if is_depthwise else tuple(range(1, kernel.ndim))
+
+
+def _find_places(
+    content: bytearray, layers: Sequence[OriginLayer], weights: Mapping[str, Floats]
+) -> list[dict[str, Stored]]:
+    """Return each layer's tensors by role. Raise `ValueError` unless they match the weights one to one."""
+    places = []
+    sizes: dict[str, int] = {}
+    for layer in layers:
+        tensors = {role: read_weight(content, number) for role, number in layer.weights.items()}
+        places.append(tensors)
+        own = {role: math.prod(tensor.shape) for role, tensor in tensors.items()}
+        if f"{layer.name}/beta" in weights and own.keys() == {KERNEL, BIAS}:
+            own |= dict.fromkeys(NORMALIZATION, own.pop(BIAS))
+        sizes |= {f"{layer.name}/{role}": size for role, size in own.items()}
+    unmatched = sizes.items() ^ {name: values.size for name, values in weights.items()}.items()
+    if unmatched:
+        raise ValueError(f"it has no place for weight {max(unmatched)[0]!r}")
+    _check_disjoint(tensor for tensors in places for tensor in tensors.values())
+    return places
+
+
+def _check_disjoint(tensors: Iterable[Stored]) -> None:
+    ranges = []
+    for tensor in tensors:
+        for part in (tensor.raw, tensor.grid.scale if tensor.grid else None):
+            if part is not None:
+                ranges.append((address_of(part), part.nbytes, tensor.name))
+    for (start, size, name), (following, _, other) in itertools.pairwise(sorted(ranges)):
+        if start + size > following:
+            raise ValueError(f"its tensors {name} and {other} overlap")
+
+
+def _trained_values(
+    layer: OriginLayer, tensors: Mapping[str, Stored], weights: Mapping[str, Floats]
+) -> dict[str, Floats]:
+    """Return the real values of a layer's trained weights, by role. A restored normalization is folded into them."""
+    values = {}
+    for role, tensor in tensors.items():
+        if f"{layer.name}/{role}" in weights:
+            values[role] = weights[f"{layer.name}/{role}"].reshape(tensor.shape)
+    if KERNEL in values:
+        values[KERNEL] = values[KERNEL] * filter_gains(tensors[KERNEL].values(), is_depthwise=layer.is_depthwise)
+    if values.keys() != tensors.keys():
+        gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"].ravel() for role in NORMALIZATION)
+        if (variance <= -EPSILON).any():
+            raise ValueError(f"layer {layer.name} has a negative variance")
+        factor = gamma / np.sqrt(variance + np.float32(EPSILON))
+        values[KERNEL] *= np.expand_dims(factor, _filter_axes(values[KERNEL], layer.is_depthwise))
+        values[BIAS] = ((tensors[BIAS].values().ravel() - mean) * factor + beta).reshape(tensors[BIAS].shape)
+    return values
+
+
+def _store_layer(layer: OriginLayer, tensors: Mapping[str, Stored], values: Mapping[str, Floats]) -> list[str]:
+    """Store a layer's weights, and describe those that were clipped. Only a kernel's scale can grow."""
+    if KERNEL in values and not layer.keeps_scales:
+        _widen_scales(tensors[KERNEL], tensors.get(BIAS), values)
+    clipped = []
+    for role, each in values.items():
+        tensor = tensors[role]
+        if not np.isfinite(each).all() or (tensor.grid and not np.isfinite(tensor.grid.scale).all()):
+            raise ValueError(f"the weights of layer {layer.name} are too large")
+        if count := _count_outside(tensor, each):
+            clipped.append(f"{count:,} of {each.size:,} in {layer.name}/{role}")
+        _store(tensor, each, _filter_axes(each, layer.is_depthwise) if role == KERNEL else ())
+    return clipped
+
+
+def _count_outside(tensor: Stored, values: Floats) -> int:
+    """Count the values that a tensor cannot hold. Rounding can also cost one step, so that much is tolerated."""
+    if tensor.grid is None:
+        return int(np.count_nonzero(np.abs(values) > np.finfo(tensor.dtype).max))
+    stored = np.rint(values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)) + tensor.grid.zero
+    low, high = _integer_limits(tensor)
+    return int(np.count_nonzero((stored < low - 1) | (stored > high + 1)))
+
+
+def _widen_scales(kernel: Stored, bias: Stored | None, values: Mapping[str, Floats]) -> None:
+    """Widen the scale of each filter that has outgrown it. An integer bias has the kernel's scale times the input's."""
+    if kernel.grid is None:
+        return
+    growth = _growth(kernel, values[KERNEL])
+    if bias is not None and bias.grid is not None:
+        # Half of the accumulator's range stays free for the sum of the products.
+        bias_growth = _growth(bias, 2 * values[BIAS])
+        growth = np.maximum(growth, bias_growth if bias_growth.size == growth.size else bias_growth.max())
+        bias.grid.scale.reshape(-1)[:] *= growth
+    kernel.grid.scale.reshape(-1)[:] *= growth
+
+
+def _growth(tensor: Stored, values: Floats) -> Floats:
+    """Return the factor, at least 1, by which each scale of a tensor must grow to hold some values."""
+    assert tensor.grid is not None
+    scale, zero = np.maximum(tensor.grid.scale.astype(np.float64), 1e-38), tensor.grid.zero
+    low, high = _integer_limits(tensor)
+    # Rounding absorbs an excess of up to half a step.
+    needed = np.maximum(values / (high - zero + 0.5), values / (low - zero - 0.5)) / scale
+    others = tuple(axis for axis, size in enumerate(scale.shape) if size == 1)
+    growth: Floats = np.maximum(needed.max(others), 1).astype(np.float32).reshape(-1)
+    return growth
+
+
+def _store(tensor: Stored, values: Floats, filter_axes: tuple[int, ...]) -> None:
+    assert tensor.raw is not None
+    if tensor.grid is None:
+        largest = np.finfo(tensor.dtype).max
+        tensor.raw[...] = np.clip(values, -largest, largest)
+        return
+    steps = values / np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)
+    rounded = np.rint(steps)
+    if filter_axes and values.ndim == 4:
+        rounded = _keep_sums(rounded, steps, (1, 2))
+    if filter_axes:
+        rounded = _keep_sums(rounded, steps, filter_axes)
+    tensor.raw[...] = np.clip(rounded + tensor.grid.zero, *_integer_limits(tensor))
+
+
+def _keep_sums(rounded: Array, exact: Array, axes: tuple[int, ...]) -> Array:
+    """Round the closest calls the other way, until the errors along some axes cancel (SQuant, Guo et al. 2022).
+
+    Fine-tuning moves most weights by less than half a step, so plain rounding would undo it. A filter's inputs are
+    correlated, so its output depends mostly on the sums of its weights.
+    """
+    last = tuple(range(-len(axes), 0))
+    errors = np.moveaxis(rounded - exact, axes, last)
+    rows = errors.reshape(*errors.shape[: last[0]], -1)
+    excess = np.rint(rows.sum(-1, keepdims=True))
+    ranks = np.argsort(np.argsort(-rows * np.sign(excess), kind="stable"), kind="stable")
+    flips = np.sign(excess) * (ranks < np.abs(excess))
+    corrected: Array = rounded - np.moveaxis(flips.reshape(errors.shape), last, axes)
+    return corrected
+
+
+def _integer_limits(tensor: Stored) -> tuple[float, float]:
+    """Return the range of stored weights. The int8 kernels of the runtimes assume that -128 does not occur."""
+    integers = np.iinfo(tensor.dtype)
+    largest = min(float(integers.max), 2.0**53)
+    return (-largest if integers.min else 0.0), largest

@@ -1,0 +1,66 @@
+"""Before training, users see what a model makes of their pictures."""
+
+import pytest
+from fleetfed_testing.command_line import call
+from fleetfed_testing.deployed import DIGITS_INT8, digit_pictures, imported, save_pictures
+
+import fleetfed
+from fleetfed.sdk.run import Run
+from fleetfed.shared.errors import ConfigError
+
+NAMES = ("zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
+
+
+@pytest.fixture
+def cameras(tmp_path):
+    x, y = digit_pictures(0, 80)
+    return save_pictures(tmp_path / "cameras", x, [NAMES[each] for each in y], devices=2)
+
+
+def model(**options) -> Run:
+    built = imported(DIGITS_INT8.read_bytes(), **options)
+    return Run(model=built.data, card=built.card)
+
+
+def test_simulation_shows_resizing_range_classes_and_the_first_score(cameras, capsys) -> None:
+    fleetfed.simulate(model(class_names=NAMES), cameras, 1)
+    before, _ = capsys.readouterr().out.split("round   1")
+    for fact in ("8 x 8 pixels (gray", "become 0 to 1", "zero = 0, one = 1", "100.0% on 80 of your examples"):
+        assert fact in before
+
+
+def test_only_an_untrained_head_takes_its_class_order_from_the_alphabet(cameras) -> None:
+    with pytest.raises(ConfigError, match=r"order is not known.*--label-file"):
+        fleetfed.simulate(model(), cameras, 1)
+    assert fleetfed.simulate(model(classes=10), cameras, 1).card.class_names == tuple(sorted(NAMES))
+
+
+def test_trained_head_near_chance_stops_a_simulation_unless_that_is_allowed(cameras) -> None:
+    wrong = model(class_names=sorted(NAMES))
+    with pytest.raises(ConfigError, match=r"near chance.*pixel range.*class order.*allow_low_score"):
+        fleetfed.simulate(wrong, cameras, 1)
+    assert fleetfed.simulate(wrong, cameras, 1, allow_low_score=True).history
+
+
+def test_constant_answer_is_near_chance_even_if_half_of_the_data_has_that_class() -> None:
+    dark, (x, y) = model(input_range=(0, 0.001)), digit_pictures(0, 200)
+    answer = dark.predict(x[:1]).argmax()
+    kept = (y == answer) | (y == (answer + 1) % 10)
+    with pytest.raises(ConfigError, match="near chance"):
+        fleetfed.simulate(dark, [(x[kept], y[kept])] * 2, 1)
+
+
+@pytest.mark.parametrize("command", ["model check MODEL --data", "simulate MODEL", "quickstart MODEL"])
+def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "names.txt").write_text("\n".join(NAMES))
+    words = [DIGITS_INT8 if each == "MODEL" else each for each in command.split()]
+    code, said = call(capsys, *words, cameras, "--label-file", "names.txt", "--input-range", "-1", "0.01")
+    assert (code, "near chance" in said["detail"]) == (2, True)
+    assert not (tmp_path / "fleet").exists()
+
+
+def test_data_that_lacks_classes_gives_a_warning() -> None:
+    x, y = digit_pictures(0, 80)
+    with pytest.warns(UserWarning, match=r"lacks 2 of the model's classes \(eight = 8, nine = 9\).*--rehearse"):
+        fleetfed.simulate(model(class_names=NAMES), [(x[y < 4], y[y < 4]), (x[y < 8], y[y < 8])], 1)
