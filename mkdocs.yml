@@ -95,6 +95,7 @@ nav:
           - how-to/models.md
           - how-to/tflite.md
           - how-to/convert.md
+          - how-to/backtest.md
           - how-to/sensors.md
           - how-to/data.md
           - how-to/statistics.md

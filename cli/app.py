@@ -19,6 +19,7 @@ from fleetfed.shared.version import VERSION
 _SECTIONS: Final = {
     "Try": {
         "demo": (".demo:demo", "Run a complete fleet on this machine and watch it learn."),
+        "backtest": (".backtest:backtest", "Show which alarms your old sensor logs would have raised."),
         "quickstart": (".quickstart:quickstart", "Train your own model on your own data in a local fleet."),
         "simulate": (".simulate:simulate", "Train a model in a fleet of simulated devices."),
         "bench": (".bench:bench", "Reproduce a paper's experiments in a simulated fleet."),

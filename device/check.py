@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterator
 from contextlib import closing
@@ -24,6 +25,7 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedError
+from fleetfed.device.training.window_score import describe_levels
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
@@ -74,6 +76,7 @@ def check(
         if config.data.listens:
             topics = Setup.of(config.data, config.state, device=certificate.id, task=identity.task).topics
             yield f"results    {topics.prefix}/#"
+            yield from _describe_levels(config)
         yield from _listen(config, latest[1] if latest else None, listen)
         trainer = make_trainer(own)
         if latest is None:
@@ -84,6 +87,19 @@ def check(
             return
         version, card, file = latest
         yield from _test_training(config, trainer, card, file, f"version {version}")
+
+
+def _describe_levels(config: DeviceConfig) -> Iterator[str]:
+    """Yield which level of each channel raises an alarm in the current release."""
+    try:
+        about = json.loads((config.state / "release" / "model.json").read_bytes())
+    except (OSError, ValueError):
+        # There is no release yet, or the device will replace it.
+        return
+    for machine, entry in about.get("machines", {}).items():
+        levels = describe_levels(entry.get("anomaly") or {})
+        for channel, text in zip(about["series"]["channels"], levels, strict=False):
+            yield f"level      {channel['name']}{f' of {machine}' if machine else ''}: {text}"
 
 
 def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float) -> Iterator[str]:

@@ -39,4 +39,4 @@ def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float,
             'channels differ in size. Build it with fleetfed.build(model, standardize="device")',
             stacklevel=3,
         )
-    return detect(x, model.infer(x), card.inputs[0].std, entry["threshold"])
+    return detect(x, model.infer(x), card.inputs[0].std, entry, entry["threshold"])

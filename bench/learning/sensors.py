@@ -1,12 +1,8 @@
-"""The built-in detector and forecaster on real sensors, with default settings, beside each device alone and no model.
+"""The built-in detector and forecaster on real sensors, with default settings, beside each machine alone and no model.
 
-DIRECTORY has ``skab.npz`` (34 runs of a pump rig, Katser and Kozitsin 2020) and ``rooms.npz`` (six rooms, Fraunhofer
-IBP 2018). Each run or room is a device, whose log is a CSV file. SKAB's first 400 rows train, as on its leaderboard.
-The rooms train for two weeks, and are scored on the next eight without any renewal. The test windows, the scores and
-the rows without a model share no code with FleetFed.
-
-"A tenth" trains on the first tenth of each device's windows. Thresholds still come from the whole log, so the rows
-differ only in their model.
+DIRECTORY has ``solar.npz`` (a solar heating plant, Strittmatter 2018), ``skab.npz`` (34 runs of a pump rig, Katser and
+Kozitsin 2020) and ``rooms.npz`` (six rooms, Fraunhofer IBP 2018). They become CSV files, which `fleetfed backtest`
+replays. Figures that begin with "raw" judge each score before the alarm's delays.
 
     python -m bench.learning.sensors DIRECTORY
     python -m bench.learning.sensors DIRECTORY --parts skab --seeds 1 --fleet-only
@@ -15,201 +11,214 @@ differ only in their model.
 from __future__ import annotations
 
 import argparse
+import os
+import subprocess
 import sys
 import tempfile
 import warnings
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from sklearn.metrics import f1_score, roc_auc_score
 
 import fleetfed
+from bench.learning import sensor_logs
+from bench.learning.sensor_logs import HOUR, Logs
+from fleetfed.sdk.backtest.exports import Hints, read_exports
+from fleetfed.sdk.backtest.figures import during_faults, faults_of, summarize
+from fleetfed.sdk.backtest.machine import MachineLog, ReplayedMachine
+from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, FIRST_ROUNDS, Backtest, Options, replay
+from fleetfed.sdk.backtest.timeline import WEEK
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.interpreter import Adam, Model
-from fleetfed.shared.model.series import ANOMALY_MARGIN
-from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.data.readings.recording import Recording
 
-ROUNDS: Final = 20
-WINDOW: Final = 30
-DAY: Final = 86_400
-PUMP: Final = {
-    "vibration_1": (0, 2),
-    "vibration_2": (0, 2),
-    "current": (0, 10),
-    "pressure": (-5, 5),
-    "engine_temperature": (0, 150),
-    "fluid_temperature": (0, 100),
-    "voltage": (100, 300),
-    "flow": (0, 200),
-}
-ROOM: Final = {"temperature": (-10, 50), "humidity": (1, 100)}
-ROOM_GAP: Final = 10_800
 Scores = dict[str, float]
+FORECAST_LIMIT: Final = 1.15
+MEMORY_LIMIT: Final = 1000
 
 
 @dataclass(frozen=True)
-class Device:
-    """A device's log, its windows during and after that log, and the fault flags or targets of the later ones."""
+class Part:
+    """Some logs, the seconds between their releases, and the limits of the fleet's means."""
 
-    log: Path
-    earlier: Any
-    later: Any
-    truth: Any
-
-
-def held(times: Any, values: Any, at: Any, gap: float = np.inf) -> Any:
-    latest = np.searchsorted(times, at, "right") - 1
-    return np.where((latest >= 0) & (at - times[latest] <= gap), values[latest], np.nan).astype(np.float32)
+    title: str
+    write: Callable[[Path, Path], Logs]
+    renew: float = WEEK
+    least: Scores = field(default_factory=dict)
+    most: Scores = field(default_factory=dict)
 
 
-def read_skab(path: Path, directory: Path) -> list[Device]:
-    data, devices = np.load(path), []
-    runs = (np.split(data[name], np.cumsum(data["lengths"])[:-1]) for name in ("time", "values", "anomaly"))
-    for number, (times, values, is_fault) in enumerate(zip(*runs, strict=True)):
-        log = directory / f"run-{number}.csv"
-        np.savetxt(log, np.c_[times, values][:400], "%.12g", ",", header=",".join(["time", *PUMP]), comments="")
-        at = times[:, None] + np.arange(1 - WINDOW, 1)
-        windows = np.stack([held(times, column, at) for column in values.T], axis=-1)
-        devices.append(Device(log, windows[WINDOW:400], windows[400:], is_fault[400:]))
-    return devices
+DETECTORS: Final = {
+    "solar": Part(
+        "The healthy solar plant",
+        partial(sensor_logs.solar, has_faults=False),
+        most={"false alarms a day": 0.5, "worst month": 0.06},
+    ),
+    "solar-faults": Part(
+        "The solar plant with 30 faults", partial(sensor_logs.solar, has_faults=True), least={"faults found": 28}
+    ),
+    "skab": Part(
+        "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",
+        sensor_logs.skab,
+        least={"raw AUC": 0.82, "raw F1": 0.75},
+        most={"raw unlabeled rows": 0.15},
+    ),
+    "skab-12": Part(
+        "12 runs of SKAB", partial(sensor_logs.skab, every=3), least={"faults found": 11}, most={"alarms": 24}
+    ),
+    "cold": Part(
+        "Six rooms that are cold for two days, four times, without renewals",
+        partial(sensor_logs.rooms, cold=(16, 23, 30, 37), days=2),
+        renew=0,
+        least={"raw faults found": 0.95},
+        most={"raw normal rows": 0.02},
+    ),
+    "lasting": Part(
+        "Six rooms that twice stay cold for nine days",
+        partial(sensor_logs.rooms, cold=(17, 48), days=9),
+        least={"faults' time in alarm": 0.75},
+    ),
+}
 
 
-def read_rooms(path: Path, directory: Path) -> list[Device]:
-    data, devices = dict(np.load(path)), []
-    start = data["time"][0] // 600 * 600 + DAY
-    ends = np.arange(start, start + 70 * DAY, 600)
-    at = ends[:, None] + 600 * np.array([*range(1 - WINDOW, 1), 6])
-    for room, name in enumerate(data["rooms"]):
-        lines, columns = ["entity,state,time\n"], []
-        for number, channel in enumerate(ROOM):
-            own = (data["room"] == room) & (data["channel"] == number)
-            times, values = data["time"][own], data["value"][own]
-            lines += (f"{channel},{v},{t}\n" for t, v in zip(times, values, strict=True) if 0 <= t - start < 14 * DAY)
-            columns.append(held(times, values, at, ROOM_GAP))
-        log = directory / f"{name}.csv"
-        log.write_text("".join(lines))
-        rows = np.stack(columns, axis=-1)
-        is_whole, is_later = np.isfinite(rows).all((1, 2)), ends >= start + 14 * DAY
-        later = rows[is_whole & is_later]
-        devices.append(Device(log, rows[is_whole & ~is_later, :-1], later[:, :-1], later[:, -1]))
-    return devices
+def read(logs: Logs) -> dict[str, Recording]:
+    return read_exports(logs.files, Hints(files="machines"), series=as_run(logs.description).card.series).machines
 
 
-def describe(path: Path, head: str, ranges: dict[str, tuple[int, int]], more: str = "") -> Path:
-    channels = (f"channels.{name} = {{ range = {list(each)}{more} }}" for name, each in ranges.items())
-    path.write_text("\n".join([head, *channels]))
-    return path
+def score_alarms(backtest: Backtest, kind: str) -> Scores:
+    found = summarize(backtest, kind)
+    scores = {
+        "alarms": found.alarms,
+        "false alarms": found.false_alarms,
+        "false alarms a day": found.false_alarms / found.machine_days,
+        "other time in alarm": found.false_time_in_alarm or 0,
+        "longest false alarm, h": found.longest_false_alarm / HOUR,
+    }
+    if not found.faults:
+        return scores | {"worst month": found.worst_month or 0}
+    scores |= {
+        "faults": found.faults,
+        "faults found": found.faults_found,
+        "median delay, min": (found.median_delay or 0) / 60,
+        "faults' time in alarm": found.fault_time_in_alarm or 0,
+    }
+    return scores | score_rows(backtest, kind)
 
 
-def train(model: Path, devices: Sequence[Device], seed: int, *, alone: bool, fraction: float) -> list[fleetfed.Run]:
-    """Return the model of each device."""
-    start, data = as_run(model, seed=seed), []
-    for device in devices:
-        whole = dataset.load(DataConfig(path=device.log), start.card)
-        count = round(fraction * len(whole))
-        data.append((whole.x[:count], whole.y[:count] if whole.y.size else None))
-    if alone:
-        return [train_alone(start, each, seed) for each in data]
-    return [fleetfed.simulate(start, data, ROUNDS, seed=seed, workers=1, progress=False)] * len(devices)
+def score_rows(backtest: Backtest, kind: str) -> Scores:
+    """Judge the scores before any delay. A normal row's whole window lies outside the faults."""
+    aucs, truths, answers, normal, found = [], [], [], [], []
+    for name, everything in backtest.results[kind].items():
+        log, results = backtest.logs[name], everything[np.isfinite(everything["score"])]
+        is_fault, is_high = during_faults(log, results), results["score"] > 1
+        if 0 < is_fault.sum() < len(results):
+            aucs.append(roc_auc_score(is_fault, results["score"]))
+        truths.append(is_fault)
+        answers.append(is_high)
+        window = (backtest.run.card.input_shape[0] - 1) * log.series.period
+        normal.append(is_high[~during_faults(log, results, window)])
+        for fault in faults_of(log):
+            found.append(is_high[(results["time"] >= fault.since) & (results["time"] < fault.before)].any())
+    truth, answer = np.concatenate(truths), np.concatenate(answers)
+    return {
+        "raw faults found": float(np.mean(found)),
+        "raw AUC": float(np.mean(aucs)),
+        "raw F1": f1_score(truth, answer),
+        "raw unlabeled rows": answer[~truth].mean(),
+        "raw normal rows": np.concatenate(normal).mean(),
+    }
 
 
-def train_alone(start: fleetfed.Run, arrays: Any, seed: int) -> fleetfed.Run:
-    """Train for as many epochs as a device of the fleet does, in float32."""
-    training, _ = dataset.split(dataset.load(DataConfig(), start.card, arrays=arrays), holdout=0.2, seed=0)
-    x, y = training.batch(np.arange(len(training)))
-    file, rng = bytearray(start.model), np.random.default_rng(seed)
-    rate = start.card.optimizer and start.card.optimizer.learning_rate
-    assert isinstance(rate, float)
-    with Model(start.model, start.card) as model:
-        for _ in range(ROUNDS):
-            model.train_epoch(x, y, optimizer=Adam(lr=rate), order=rng.permutation(len(x)))
-        write_weights(file, start.card.table, model.get_weights())
-    return replace(start, model=bytes(file))
+def show(columns: dict[str, list[Scores]], least: Scores, most: Scores) -> bool:
+    """Print the mean and the range over the seeds, and return whether the fleet's means are within the limits."""
+    print(f"{'':<24}", *(f"{name:<28}" for name in columns), "limit")
+    is_met = True
+    for key in columns["fleet"][0]:
+        values = [np.array([row[key] for row in rows]) for rows in columns.values()]
+        cells = (f"{each.mean():.3g} ({each.min():.3g} to {each.max():.3g})" for each in values)
+        is_within = bool(least.get(key, -np.inf) <= values[0].mean() <= most.get(key, np.inf))
+        limit = f"{(least | most).get(key, '')}{'' if is_within else ' MISSED'}"
+        print(f"{key:<24}", *(f"{each:<28}" for each in cells), limit, flush=True)
+        is_met &= is_within
+    return is_met
 
 
-def anomaly_scores(run: fleetfed.Run | None, device: Device) -> Any:
-    """Return each later window's error over the threshold. Without a model, the error is the mean squared z-score."""
-    if run is not None:
-        found = run.anomaly(device.later, normal=device.log)
-        return found.error / found.threshold
-    mean, std = device.earlier.mean((0, 1)), device.earlier.std((0, 1))
-    normal, later = (np.square((x - mean) / std).mean((1, 2)) for x in (device.earlier, device.later))
-    return later / (ANOMALY_MARGIN * np.quantile(normal, 0.99))
+def compare_detectors(part: Part, logs: Logs, seeds: list[int], *, fleet_only: bool) -> bool:
+    print(f"\n{part.title}")
+    machines = read(logs)
+    columns: dict[str, list[Scores]] = {"fleet": []}
+    for seed in seeds:
+        start = as_run(logs.description, seed=seed)
+        # Z-scores do not depend on the seed.
+        options = Options(learn=logs.learn, renew=part.renew, seed=seed, baseline=BASELINE not in columns)
+        fleet = replay(start, machines, options)
+        columns["fleet"].append(score_alarms(fleet, DETECTOR))
+        if options.baseline:
+            columns[BASELINE] = [score_alarms(fleet, BASELINE)]
+        if len(machines) > 1 and not fleet_only:
+            alone = {}
+            for name, recording in machines.items():
+                alone.update(replay(start, {name: recording}, replace(options, baseline=False)).results[DETECTOR])
+            columns.setdefault("alone", []).append(score_alarms(replace(fleet, results={DETECTOR: alone}), DETECTOR))
+    return show(columns, part.least, part.most)
 
 
-def score_faults(runs: Sequence[Any], devices: Sequence[Device]) -> Scores:
-    scores, truths = list(map(anomaly_scores, runs, devices)), [device.truth for device in devices]
-    alarms, is_fault = np.concatenate(scores) > 1, np.concatenate(truths)
-    auc = float(np.mean(list(map(roc_auc_score, truths, scores))))
-    return {"AUC": auc, "F1": f1_score(is_fault, alarms), "false alarms": alarms[~is_fault].mean()}
+def compare_forecasts(logs: Logs, seeds: list[int]) -> bool:
+    print("\nSix rooms, an hour ahead: the error over that of the last value")
+    card = as_run(logs.description).card
+    assert card.series is not None
+    earlier, later = [], []
+    for name, recording in read(logs).items():
+        log = MachineLog(name, recording, card.series)
+        split = log.span[0] + logs.learn
+        examples = ReplayedMachine(log, card, DataConfig(), 1, split).examples(split)
+        earlier.append((examples.x, examples.y))
+        spans = log.grid.windows(log.rows_between(split, log.span[1]), card.input_shape[0] + card.series.horizon)
+        later.append(spans[np.isfinite(spans).all((1, 2))])
+    spans = np.concatenate(later)
+    x, truth, rows = spans[:, : card.input_shape[0]], spans[:, -1], []
+    for seed in seeds:
+        run = fleetfed.simulate(logs.description, earlier, FIRST_ROUNDS, seed=seed, progress=False)
+        ratios = abs(run.predict(x) - truth).mean(0) / abs(x[:, -1] - truth).mean(0)
+        rows.append(dict(zip(card.series.names, ratios, strict=True)))
+    return show({"fleet": rows}, {}, dict.fromkeys(card.series.names, FORECAST_LIMIT))
 
 
-def score_false_alarms(runs: Sequence[Any], devices: Sequence[Device]) -> Scores:
-    return {"false alarms": float(np.mean(np.concatenate(list(map(anomaly_scores, runs, devices))) > 1))}
-
-
-def score_forecasts(runs: Sequence[Any], devices: Sequence[Device]) -> Scores:
-    """Return each channel's mean absolute error over that of the last value."""
-    truth = np.concatenate([device.truth for device in devices])
-    last = forecasts = np.concatenate([device.later[:, -1] for device in devices])
-    if runs[0] is not None:
-        forecasts = np.concatenate([run.predict(device.later) for run, device in zip(runs, devices, strict=True)])
-    return dict(zip(ROOM, abs(forecasts - truth).mean(0) / abs(last - truth).mean(0), strict=True))
-
-
-def compare(model: Path, devices: list[Device], score: Callable[..., Scores], options: argparse.Namespace) -> Scores:
-    """Print the mean and the range over the seeds for each way to train, and return the fleet's means."""
-
-    def show(name: str, rows: list[Scores]) -> Scores:
-        columns = {key: np.array([row[key] for row in rows]) for key in rows[0]}
-        cells = (f"{key} {each.mean():.3f} ({each.min():.3f} to {each.max():.3f})" for key, each in columns.items())
-        print(f"{name:<16}", *cells, sep="  ", flush=True)
-        return {key: float(each.mean()) for key, each in columns.items()}
-
-    def measure(name: str, *, alone: bool, fraction: float) -> Scores:
-        trained = (train(model, devices, seed, alone=alone, fraction=fraction) for seed in options.seeds)
-        return show(name, [score(runs, devices) for runs in trained])
-
-    fleet = measure("fleet", alone=False, fraction=1)
-    if not options.fleet_only:
-        measure("alone", alone=True, fraction=1)
-        measure("fleet, a tenth", alone=False, fraction=0.1)
-        measure("alone, a tenth", alone=True, fraction=0.1)
-    show("no model", [score([None] * len(devices), devices)])
-    return fleet
+def measure_command(logs: Logs) -> bool:
+    print("\nThe whole command on the solar plant, without a description", flush=True)
+    command = [sys.executable, "-m", "fleetfed.cli", "backtest", *map(str, logs.files)]
+    process = subprocess.Popen(command, cwd=logs.description.parent)
+    _, process.returncode, usage = os.wait4(process.pid, 0)
+    megabytes = usage.ru_maxrss * 1024 / 1e6
+    print(f"{usage.ru_utime + usage.ru_stime:.0f} s of CPU time, and {megabytes:.0f} MB. Limit: {MEMORY_LIMIT} MB")
+    return process.returncode == 0 and megabytes < MEMORY_LIMIT
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
-    parts = ["skab", "rooms", "forecast"]
+    parts = ["cost", *DETECTORS, "forecast"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--fleet-only", action="store_true")
     options = parser.parse_args()
-    met: list[bool] = []
+    met = []
     warnings.simplefilter("ignore")
-    with tempfile.TemporaryDirectory() as name:
-        directory, file, gap = Path(name), Path(name, "model.toml"), f", max_gap = {ROOM_GAP}"
-        rooms = read_rooms(options.directory / "rooms.npz", directory)
-        if "skab" in options.parts:
-            print("\nSKAB. Limits: AUC 0.82, F1 0.75, false alarms 0.15. Its leaderboard's best: F1 0.78 with 0.14")
-            pumps = read_skab(options.directory / "skab.npz", directory)
-            found = compare(describe(file, 'model = "detector"\nperiod = 1', PUMP), pumps, score_faults, options)
-            met += found["AUC"] >= 0.82, found["F1"] >= 0.75, found["false alarms"] <= 0.15
-        if "rooms" in options.parts:
-            print("\nSix rooms without faults. Limit: false alarms 0.02")
-            model = describe(file, 'model = "detector"\nperiod = 600', ROOM, gap)
-            met.append(compare(model, rooms, score_false_alarms, options)["false alarms"] <= 0.02)
-        if "forecast" in options.parts:
-            print("\nSix rooms, an hour ahead: the error over that of the last value. Limit: 1.15")
-            model = describe(file, 'model = "forecaster"\nperiod = 600\nhorizon = 6', ROOM, gap)
-            met.append(max(compare(model, rooms, score_forecasts, options).values()) <= 1.15)
+    for name in options.parts:
+        with tempfile.TemporaryDirectory() as directory:
+            places = options.directory, Path(directory)
+            if name == "forecast":
+                met.append(compare_forecasts(sensor_logs.rooms(*places, horizon=6), options.seeds))
+            elif name == "cost":
+                met.append(measure_command(sensor_logs.solar(*places, has_faults=False)))
+            else:
+                part = DETECTORS[name]
+                met.append(compare_detectors(part, part.write(*places), options.seeds, fleet_only=options.fleet_only))
     print("\nAll limits are met." if all(met) else "\nA limit is missed.")
     return 0 if all(met) else 1
 

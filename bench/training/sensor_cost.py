@@ -113,7 +113,7 @@ def main() -> int:
         client.loop_start()
         wait_for(lambda: latest.get("online"))
         client.publish("pump", json.dumps({"metrics": [reading(time.time() + each) for each in range(-60, 50)]}))
-        wait_for(lambda: "score" in latest)
+        wait_for(lambda: latest.get("score") is not None)
 
         ours = int(subprocess.check_output(["pgrep", "-P", str(os.getpid()), "-f", "sensors.service"]))
         pids = {"bare paho": bare.pid, "sensor process": ours}

@@ -6,6 +6,10 @@ import json
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from enum import StrEnum
+from typing import Final
+
+_NULLABLE: Final = ("score", "channel")
+"""A detector's results always have the same keys, because a consumer's template fails on a missing one."""
 
 
 class ResultState(StrEnum):
@@ -20,7 +24,7 @@ class ResultState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SensorResult:
-    """The result for one machine and one period. Fields that do not apply are omitted.
+    """The result for one machine and one period. Only a forecaster's and a classifier's fields are omitted.
 
     Attributes:
         time: The time of the window's last row, in ISO 8601.
@@ -28,9 +32,9 @@ class SensorResult:
             sensor, or `failed` if no release loads or the model's output is unusable.
         version: The released model version, or 0 for none.
         channels: The channels that are missing or stuck.
-        score: A detector's error, as a multiple of the machine's threshold.
-        alarm: Whether the score exceeds 1. In any state but `ok`, it is present only if it is true.
-        channel: The channel that contributes most to the score.
+        score: A detector's error, as a multiple of the machine's threshold. It is null in any state but `ok`.
+        alarm: Whether an alarm is open. It follows the score with an on-delay and an off-delay.
+        channel: The channel that contributes most to the score, or null without a score.
         forecast: A forecaster's value for each channel.
         forecast_time: The time that the forecast is for.
         label: A classifier's class.
@@ -40,9 +44,9 @@ class SensorResult:
     time: str
     state: ResultState
     version: int
-    channels: tuple[str, ...] | None = None
+    channels: tuple[str, ...] = ()
     score: float | None = None
-    alarm: bool | None = None
+    alarm: bool = False
     channel: str | None = None
     forecast: dict[str, float] | None = None
     forecast_time: str | None = None
@@ -104,7 +108,8 @@ class SensorTopics:
 def encode(message: SensorResult | SensorStatus) -> bytes:
     """Return a message as JSON."""
     values = {each.name: getattr(message, each.name) for each in fields(message)}
-    return json.dumps({name: value for name, value in values.items() if value is not None}, allow_nan=False).encode()
+    present = {name: value for name, value in values.items() if value is not None or name in _NULLABLE}
+    return json.dumps(present, allow_nan=False).encode()
 
 
 def iso_time(seconds: float) -> str:

@@ -1,9 +1,14 @@
-"""Turn one machine's latest window into a result, and remember its alarms and its stuck sensors."""
+"""Turn one machine's latest window into a result, and remember its alarms and its stuck sensors.
+
+Alarms have an on-delay and an off-delay, as in ISA-18.2. One begins after a third of a window of scores above 1, or at
+once for a very high score. It ends after a whole window of scores up to 1.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -13,6 +18,7 @@ import numpy as np
 from fleetfed.device.sensors.messages import ResultState, SensorResult, iso_time
 from fleetfed.device.serving import calibration
 from fleetfed.device.serving.loaded_model import LoadedModel
+from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, Stretch
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
@@ -23,7 +29,10 @@ _log = logging.getLogger(__name__)
 
 _CLEAR_SCORE: Final = 1.5
 """A score from which on noise does not end an alarm."""
+_URGENT_SCORE: Final = 10.0
+"""A score that skips the on-delay. Scores are squares, so this is about three times the deviation that scores 1."""
 _LARGEST_STATE: Final = 2 << 20
+_NOT_FINITE: Final = "its output is not finite"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,9 +41,9 @@ class OpenAlarm:
 
     Attributes:
         since: the Unix time of its first window's first row.
-        time, window, score: the time of its latest window, that window as float32, and its score.
-        version, calibrated, margin: the model version, the machine's threshold and the margin at that time.
-        threshold: the threshold in use, which may be lower than ``calibrated``.
+        time, window, score: the time of its latest window above 1, that window as float32, and its score.
+        version, calibrated, margin: the model version, a hash of the machine's calibration, and the margin then.
+        threshold: the threshold in use, which may be lower than the calibrated one.
         is_dismissed: whether the owner has declared it normal.
     """
 
@@ -51,9 +60,18 @@ class OpenAlarm:
 
 @dataclass(slots=True, kw_only=True)
 class _State:
-    """What survives a restart: the alarm, each channel's last value and its number of rows, and the stuck channels."""
+    """What survives a restart.
+
+    Attributes:
+        alarm: the open alarm, or None.
+        rows_above, rows_below: how many scores in a row were above 1, or were not.
+        values, repeats: each channel's last value, and its number of rows.
+        stuck: the stuck channels.
+    """
 
     alarm: OpenAlarm | None = None
+    rows_above: int = 0
+    rows_below: int = 0
     values: dict[str, float] = field(default_factory=dict)
     repeats: dict[str, int] = field(default_factory=dict)
     stuck: tuple[str, ...] = ()
@@ -95,6 +113,7 @@ class Monitor:
         self._state = _restore(machine, state, alarm_since) if state else _State()
         self._unsaved: dict[float, Stretch] = {}
         self._stretch: Stretch | None = None
+        self._lowered_for: tuple[int, float] | None = None
         self.failure = ""
 
     @property
@@ -119,27 +138,39 @@ class Monitor:
         if alarm is not None and label.before > (alarm.since + alarm.time) / 2:
             self._state.alarm = replace(alarm, is_dismissed=label.is_normal)
 
-    def result(self, time: float, window: Array, series: Series, model: LoadedModel | None) -> SensorResult:
-        """Return the result for a window of shape (rows, channels), whose last row is at this Unix time."""
+    def result(
+        self, time: float, window: Array, series: Series, model: LoadedModel | None, found: Anomaly | None = None
+    ) -> SensorResult:
+        """Return the result for the next row.
+
+        Args:
+            time: the row's Unix time.
+            window: the rows up to it, of shape (rows, channels).
+            series, model: the released model's series, and that model; None before the first release.
+            found: the window's `LoadedModel.anomaly`, if the caller has computed it in a batch.
+        """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
-        result = SensorResult(time=iso_time(time), state=ResultState.OK, version=model.about["version"] if model else 0)
         is_detector = model is not None and "anomaly" in model.about
         is_learning = model is None or (is_detector and not calibration.is_ready(entry))
         if model is not None and not is_detector:
             self._end_alarm(time)
         stuck = self._find_stuck(window[-1], series, entry)
         # The first windows are incomplete anyway, so only a sensor that is silent now is news.
-        is_missing = np.isnan(window[-1:] if is_learning else window).any(axis=0)
+        is_missing = np.isnan(window[-1:] if is_learning else window)
+        fields: dict[str, Any]
         if is_missing.any():
-            missing = tuple(series.names[index] for index in np.flatnonzero(is_missing))
-            result = replace(result, state=ResultState.MISSING, channels=missing)
+            missing = tuple(series.names[index] for index in np.flatnonzero(is_missing.any(axis=0)))
+            fields = {"state": ResultState.MISSING, "channels": missing}
         elif stuck:
-            result = replace(result, state=ResultState.STUCK, channels=stuck)
+            fields = {"state": ResultState.STUCK, "channels": stuck}
         elif model is None or is_learning:
-            result = replace(result, state=ResultState.LEARNING)
+            fields = {"state": ResultState.LEARNING}
         else:
-            result = self._with_output(result, time, window, series, model)
-        return replace(result, alarm=True) if self._state.alarm else result
+            fields = {"state": ResultState.OK} | self._output(time, window, series, model, found)
+        if "score" not in fields:
+            self._state.rows_above = 0
+        version = model.about["version"] if model else 0
+        return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
 
     def _find_stuck(self, row: Array, series: Series, entry: Mapping[str, Any] | None) -> tuple[str, ...]:
         state, stuck = self._state, []
@@ -157,71 +188,91 @@ class Monitor:
         state.stuck = tuple(stuck)
         return state.stuck
 
-    def _with_output(
-        self, result: SensorResult, time: float, window: Array, series: Series, model: LoadedModel
-    ) -> SensorResult:
+    def _output(
+        self, time: float, window: Array, series: Series, model: LoadedModel, found: Anomaly | None
+    ) -> dict[str, Any]:
+        """Return the fields of the result that come from the model."""
         try:
             if "anomaly" in model.about:
-                return self._with_score(result, time, window, series, model)
+                if found is None:
+                    found = model.anomaly(window, machine=self._machine)
+                score = self._judge(time, window, series.period, model, found)
+                return {"score": score, "channel": series.channels[found.channel].name}
             outputs = model.predict(window)
-            _check_finite(outputs)
+            if not np.isfinite(outputs).all():
+                raise ValueError(_NOT_FINITE)
             if series.horizon:
                 forecast = dict(zip(series.names, outputs.tolist(), strict=True))
-                return replace(result, forecast=forecast, forecast_time=iso_time(time + series.horizon * series.period))
+                return {"forecast": forecast, "forecast_time": iso_time(time + series.horizon * series.period)}
             # A single score is the probability of the second of two classes.
             probability = float(max(outputs.max(), 1 - outputs.sum())) if model.about["probabilities"] else None
-            return replace(result, label=model.name_classes(outputs), probability=probability)
+            return {"label": model.name_classes(outputs), "probability": probability}
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
         except (ConfigError, ValueError, RuntimeError) as error:
             if str(error) != self.failure:
                 self.failure = str(error)
-                _log.error("model version %d gives no result: %s", result.version, error)
-            return replace(result, state=ResultState.FAILED)
+                _log.error("model version %d gives no result: %s", model.about["version"], error)
+            return {"state": ResultState.FAILED}
 
-    def _with_score(
-        self, result: SensorResult, time: float, window: Array, series: Series, model: LoadedModel
-    ) -> SensorResult:
-        found = model.anomaly(window, machine=self._machine)
-        margin = model.about["machines"][self._machine]["anomaly"]["margin"]
-        threshold = self._threshold(model, window, found.threshold, margin)
-        score = found.error / threshold
-        _check_finite(score)
-        if score > 1:
-            before = self._state.alarm
-            self._state.alarm = OpenAlarm(
-                since=before.since if before else self._begin_alarm(time - (len(window) - 1) * series.period),
+    def _judge(self, time: float, window: Array, period: float, model: LoadedModel, found: Anomaly) -> float:
+        """Begin, continue or end the alarm, and return the window's score."""
+        state = self._state
+        before = state.alarm
+        threshold = self._threshold(model, window, found.threshold)
+        score: float = found.error / threshold
+        if not math.isfinite(score):
+            raise ValueError(_NOT_FINITE)
+        state.rows_above = state.rows_above + 1 if score > 1 else 0
+        state.rows_below = 0 if score > 1 else state.rows_below + 1
+        if score <= 1:
+            if before is not None and (before.is_dismissed or state.rows_below >= len(window)):
+                self._end_alarm(time - (state.rows_below - 1) * period)
+        elif before is not None or state.rows_above >= len(window) // 3 or score >= _URGENT_SCORE:
+            first_row = time - (state.rows_above + len(window) - 2) * period
+            calibrated, margin = self._calibration(model)
+            state.alarm = OpenAlarm(
+                since=before.since if before else self._begin_alarm(first_row),
                 time=time,
                 window=window.tobytes(),
                 score=score,
-                version=result.version,
-                calibrated=found.threshold,
+                version=model.about["version"],
+                calibrated=calibrated,
                 margin=margin,
                 threshold=threshold,
                 # An alarm that outlasts the calibration after its label is protected again.
-                is_dismissed=before is not None and before.is_dismissed and before.calibrated == found.threshold,
+                is_dismissed=before is not None and before.is_dismissed and before.calibrated == calibrated,
             )
-        else:
-            self._end_alarm(time)
-        return replace(result, score=score, alarm=score > 1, channel=series.names[found.channel])
+        return score
 
-    def _threshold(self, model: LoadedModel, window: Array, calibrated: float, margin: float) -> float:
+    def _calibration(self, model: LoadedModel) -> tuple[float, float]:
+        """Return a hash of the machine's calibration, and its margin."""
+        entry = model.about["machines"][self._machine]["anomaly"]
+        return float(zlib.crc32(repr(entry).encode())), entry["margin"]
+
+    def _threshold(self, model: LoadedModel, window: Array, usual: float) -> float:
         """Return the threshold. During an alarm, a new release must find the alarm's last window alarming too."""
         alarm = self._state.alarm
-        if alarm is None or alarm.is_dismissed or alarm.margin != margin:
-            return calibrated
-        if (alarm.version, alarm.calibrated) == (model.about["version"], calibrated):
+        if alarm is None or alarm.is_dismissed:
+            return usual
+        calibrated, margin = self._calibration(model)
+        release = model.about["version"], calibrated
+        if alarm.margin != margin:
+            return usual
+        if (alarm.version, alarm.calibrated) == release:
             return alarm.threshold
         if len(alarm.window) == window.nbytes:
             window = np.frombuffer(alarm.window, np.float32).reshape(window.shape)
         error: float = model.anomaly(window, machine=self._machine).error
         lowered = error / min(alarm.score, _CLEAR_SCORE)
-        if not 0 < lowered < calibrated:
-            return calibrated
-        _log.warning(
-            "the threshold of machine %r is lowered, so that the new release keeps its alarm. If the alarm outlasts "
-            "the repair, label the time since then as normal",
-            self._machine,
-        )
+        if not 0 < lowered < usual:
+            return usual
+        if release != self._lowered_for:
+            self._lowered_for = release
+            _log.warning(
+                "the threshold of machine %r is lowered, so that the new release keeps its alarm. If the alarm "
+                "outlasts the repair, label the time since then as normal",
+                self._machine,
+            )
         return lowered
 
     def _begin_alarm(self, since: float) -> float:
@@ -235,8 +286,3 @@ class Monitor:
         if (alarm := self._state.alarm) is not None:
             self._unsaved[alarm.since] = self._stretch = Stretch(alarm.since, time, ALARM)
             self._state.alarm = None
-
-
-def _check_finite(outputs: Any) -> None:
-    if not np.isfinite(outputs).all():
-        raise ValueError("its output is not finite")

@@ -166,7 +166,7 @@ class SensorService:
 
     def _result(self, name: str, row: int, now: float) -> SensorResult:
         if not self._windows:
-            alarm = self._collector.machines[name].monitor.has_alarm or None
+            alarm = self._collector.machines[name].monitor.has_alarm
             return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0, alarm=alarm)
         (series, size), machine = self._windows[0], self._collector.machines[name]
         recording = machine.recent(now)

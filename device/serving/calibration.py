@@ -14,6 +14,7 @@ Entry = Mapping[str, Any]
 KEYS: Final = ("anomaly", "machines")
 ENOUGH_WINDOWS: Final = 200
 """The normal windows that a machine needs before a detector publishes alarms."""
+_GROWTH: Final = 2
 _ENOUGH_EXAMPLES: Final = 100
 """The held-out examples from which on the threshold for a source of examples is final for its version."""
 
@@ -21,6 +22,13 @@ _ENOUGH_EXAMPLES: Final = 100
 def is_ready(machine: Entry | None) -> bool:
     """Return whether a detector knows enough about a machine to raise alarms."""
     return bool(machine and machine.get("anomaly") and machine["windows"] >= ENOUGH_WINDOWS)
+
+
+def windows_to_renew(machine: Entry) -> int:
+    """Return from how many normal windows on a detector renews a machine's threshold, without a release or a label."""
+    if is_ready(machine) and not machine.get("is_inherited"):
+        return int(_GROWTH * machine["windows"] + 1)
+    return ENOUGH_WINDOWS
 
 
 def is_provisional(about: Entry, margin: float) -> bool:
@@ -75,7 +83,7 @@ def _is_better_machine(old: Entry | None, new: Entry) -> bool:
         return not is_ready(old)
     if is_ready(old) and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True
-    has_more = new["windows"] > 2 * old["windows"]
+    has_more = new["windows"] > _GROWTH * old["windows"]
     return bool(has_more or old.get("is_inherited") or new["last_label"] != old["last_label"])
 
 

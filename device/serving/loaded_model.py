@@ -51,11 +51,12 @@ class LoadedModel:
         if "anomaly" not in self.about:
             raise ConfigError(f"anomaly() needs an autoencoder, but {self.about['name']} is not one. Use predict()")
         ((name, values),) = arrays.items()
+        entry = self._calibration(machine) if self._scales_on_device or threshold is None else {}
         if self._scales_on_device:
-            values = statistics_in(self._calibration(machine)).standardize(values)
+            values = statistics_in(entry).standardize(values)
         if threshold is None:
-            threshold = self._calibration(machine)["threshold"]
-        found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], threshold)
+            threshold = entry["threshold"]
+        found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
         return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
 
     def name_classes(self, outputs: Any) -> Any:

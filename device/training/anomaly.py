@@ -10,6 +10,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.device.training.window_score import terms_of
 from fleetfed.shared.data.own_statistics import OwnStatistics
 
 MOST_EXAMPLES: Final = 1000
@@ -26,7 +27,8 @@ class Anomaly:
     Attributes:
         error: The mean squared difference between input and reconstruction. Differences are in standard deviations if
             the input is standardized, and otherwise in the input's unit. It is a float for
-            one example, and has shape (n,) for a batch.
+            one example, and has shape (n,) for a batch. For a detector of channels, it is the larger of the window's
+            shape and level, as a multiple of what is usual for the machine (docs/how-to/sensors.md).
         threshold: The error above which an example is an anomaly.
         channel: The index of the channel, along the input's last axis, that contributes most to the error.
     """
@@ -45,8 +47,21 @@ class Anomaly:
         return bool(self.is_anomaly)
 
 
-def detect(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float], threshold: float) -> Anomaly:
-    """Compare the errors of a batch with a threshold. The other arguments are those of `channel_errors`."""
+def detect(
+    x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float], entry: Mapping[str, Any], threshold: float
+) -> Anomaly:
+    """Score a batch. Devices, applications, simulations and backtests all use this.
+
+    Args:
+        x, outputs, std: as for `channel_errors`.
+        entry: the machine's ``anomaly`` entry; empty if it has none.
+        threshold: the largest normal error.
+    """
+    if "weights" in entry:
+        # An infinite input gives NaN, which is an anomaly.
+        with np.errstate(invalid="ignore"):
+            terms = terms_of(x, outputs) * entry["weights"]
+        return Anomaly(terms.sum(axis=2).max(axis=1), threshold, terms.max(axis=1).argmax(axis=1))
     errors = channel_errors(x, outputs, std)
     return Anomaly(errors.mean(axis=1), threshold, errors.argmax(axis=1))
 

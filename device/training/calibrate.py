@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final, Protocol
 
 import numpy as np
 
-from fleetfed.device.training import anomaly
+from fleetfed.device.training import anomaly, window_score
 from fleetfed.device.training.trainer import InterruptedCheckError
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.readings.examples import read_machines
+from fleetfed.shared.data.own_statistics import find_usual
+from fleetfed.shared.data.readings.examples import MOST_WINDOWS, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.ordinary import OrdinaryModel
+
+_CHUNK: Final = 16
+
+
+class Inferring(Protocol):
+    """A model that can be calibrated."""
+
+    card: ModelCard
+
+    def infer(self, x: Array, *, chunk: int = ...) -> Array:
+        """Return the outputs, as `Model.infer` does."""
 
 
 def calibrate_detector(
-    model: Model | OrdinaryModel,
+    model: Inferring,
     holdout: Dataset,
     margin: float,
     interrupted: Callable[[], bool] = bool,
@@ -28,9 +42,13 @@ def calibrate_detector(
 ) -> dict[str, Any] | None:
     """Return the ``anomaly`` entry for one machine's held-out examples, or None as `describe_threshold` does.
 
+    A detector of channels uses all of the machine's windows, because the held-out ones overlap the others anyway.
+
     Raises:
         InterruptedCheckError: ``interrupted`` returned true.
     """
+    if model.card.series is not None and holdout.statistics:
+        return _calibrate_windows(model, holdout, margin, interrupted)
     errors = []
     for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
         if interrupted():
@@ -46,8 +64,35 @@ def calibrate_detector(
     return entry
 
 
+def _calibrate_windows(
+    model: Inferring, data: Dataset, margin: float, interrupted: Callable[[], bool]
+) -> dict[str, Any] | None:
+    (own,) = data.statistics
+    (windows,) = data.all_inputs.values()
+    x = own.standardize(windows[:: math.ceil(len(windows) / MOST_WINDOWS)] * np.float32(data.scales[0]))
+    x = x[find_usual(x)]
+    if len(x) < anomaly.FEWEST_EXAMPLES:
+        return None
+    parts = []
+    for chunk in np.split(x, range(_CHUNK, len(x), _CHUNK)):
+        if interrupted():
+            raise InterruptedCheckError
+        parts.append(window_score.terms_of(chunk, model.infer(chunk)))
+    terms = np.concatenate(parts)
+    if not np.isfinite(terms).all():
+        return None
+    return {
+        "threshold": margin,
+        "margin": margin,
+        "examples": len(x),
+        "mean": own.mean.tolist(),
+        "std": own.std.tolist(),
+        "weights": window_score.weigh_terms(terms, window_score.levels_of(x)).tolist(),
+    }
+
+
 def calibrate_machines(
-    model: Model | OrdinaryModel, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
+    model: Inferring, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
 ) -> dict[str, dict[str, Any]]:
     """Return the ``machines`` entry for a source of readings.
 
@@ -55,17 +100,27 @@ def calibrate_machines(
         DataError: the source cannot be read.
         InterruptedCheckError: ``interrupted`` returned true.
     """
-    card, entries = model.card, {}
-    for name, machine in read_machines(config, card, Skipped()).items():
-        entry: dict[str, Any] = {
-            "windows": machine.available if card.is_detector else machine.rows,
-            "last_label": machine.last_label,
-            "stuck_after": machine.stuck_after,
-        }
-        if card.is_detector:
-            entry["anomaly"] = None
-        if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):
-            _, holdout = dataset.split(examples, holdout=config.holdout, seed=config.seed)
-            entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted)
-        entries[name] = entry
-    return entries
+    machines = read_machines(config, model.card, Skipped())
+    return {name: calibrate_machine(model, each, config, margin, interrupted) for name, each in machines.items()}
+
+
+def calibrate_machine(
+    model: Inferring,
+    machine: MachineExamples,
+    config: DataConfig,
+    margin: float,
+    interrupted: Callable[[], bool] = bool,
+) -> dict[str, Any]:
+    """Return one machine's part of the ``machines`` entry. Raise as `calibrate_detector`."""
+    card = model.card
+    entry: dict[str, Any] = {
+        "windows": machine.available if card.is_detector else machine.rows,
+        "last_label": machine.last_label,
+        "stuck_after": machine.stuck_after,
+    }
+    if card.is_detector:
+        entry["anomaly"] = None
+    if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):
+        _, holdout = dataset.split(examples, holdout=config.holdout, seed=config.seed)
+        entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted)
+    return entry

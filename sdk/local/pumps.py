@@ -74,7 +74,7 @@ class Plant:
             content = json.loads(message.payload)
             if content.get("online"):
                 await self._publish_history(pump)
-            if "score" in content:
+            if content.get("score") is not None:
                 self._results[pump] = [*self._results[pump][-_HISTORY:], (time.time(), content)]
                 async with self._arrived:
                     self._arrived.notify_all()

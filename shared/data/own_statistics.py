@@ -20,6 +20,7 @@ _ABSURD: Final = 20.0
 """The standard deviations beyond which a rare value is an error of the sensor."""
 _MOST_ABSURD: Final = 0.25
 """If a larger fraction of the examples has such values, these are the machine's usual peaks."""
+_RECURRING: Final = 3
 
 
 class OwnStatistics(NamedTuple):
@@ -67,3 +68,15 @@ def find_plausible(x: Array, statistics: OwnStatistics) -> NDArray[np.bool_]:
     if is_plausible.mean() < 1 - _MOST_ABSURD:
         is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= _ABSURD * distance)
     return is_plausible
+
+
+def find_usual(standardized: Array) -> NDArray[np.bool_]:
+    """Return False for each window with an absurd value in a channel that has had fewer than three such peaks.
+
+    The windows have the shape (n, rows, channels), and are in order of time. A peak that recurs must be part of the
+    threshold, although it does not train.
+    """
+    is_far = (np.abs(standardized) > _ABSURD).any(axis=1)
+    peaks = (np.diff(is_far, axis=0, prepend=0) == 1).sum(axis=0)
+    is_error = (peaks < _RECURRING) & (is_far.mean(axis=0) <= _MOST_ABSURD)
+    return ~np.asarray((is_far & is_error).any(axis=1))

@@ -52,7 +52,7 @@ class Plant:
         return topics
 
     def wait_for_scores(self, version: int = 1) -> set[str]:
-        return self.wait_for(lambda result: "score" in result and result["version"] >= version)
+        return self.wait_for(lambda result: result["score"] is not None and result["version"] >= version)
 
 
 @pytest.fixture(scope="module")

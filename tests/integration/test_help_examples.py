@@ -17,6 +17,7 @@ from typing import Any
 import click
 import numpy as np
 import pytest
+from fleetfed_testing import pumps
 from fleetfed_testing.documents import ROOT
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE
@@ -107,6 +108,7 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
     shutil.copy(ROOT / "examples/deployed/digits_int8.tflite", root / "deployed.tflite")
     np.savez(root / "weights.npz", kernel=np.ones((4, 10), np.float32))
     (root / "table.csv").write_text("time,warmth,humidity\n" + "1,2,3\n" * 50)
+    pumps.write_log(root / "export.csv", pumps.rows(900))
     (root / "fleet.csv").write_text("id,site\nd-91,north\n")
     for line in (
         f"cp {fleet.directory.path}/operator.toml . && cp operator.toml o.toml && cp broker.toml north.toml",

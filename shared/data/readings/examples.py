@@ -26,6 +26,7 @@ MOST_WINDOWS: Final = 2000
 """The windows of one machine that train. Neighboring windows differ by one row, so more would add little."""
 _MOST_VALUES: Final = 1 << 22
 """The values of a machine's latest rows among which windows are chosen."""
+_LONGEST_ALARMS: Final = 3
 _LEFT_OUT: Final = -1
 _UNLABELED: Final = 0
 _DECLARED_NORMAL: Final = 1
@@ -84,9 +85,7 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
     if config.readings and config.sensors:
         # The owner may have added or removed the wildcard.
         names = [name for name in names if bool(name) == config.sensors.has_wildcard]
-    fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
-    per_machine = fitting // max(len(names), 1)
-    most = min(MOST_WINDOWS, max(per_machine, 1))
+    most = windows_per_machine(config, card, len(names))
     found = {}
     for name in names:
         if config.readings:
@@ -97,10 +96,17 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
     return found
 
 
+def windows_per_machine(config: DataConfig, card: ModelCard, machines: int) -> int:
+    """Return how many windows of each machine train on a device that serves this many."""
+    fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
+    return min(MOST_WINDOWS, max(fitting // max(machines, 1), 1))
+
+
 def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -> MachineExamples:
     """Return at most ``most`` windows without a gap or a stuck sensor.
 
-    A classifier gets the windows that lie within one label. Other models get none with an alarm or a fault.
+    A classifier gets the windows that lie within one label. Other models get none with a labeled fault, or with one
+    of the three longest alarms.
     """
     series = card.series
     size = card.input_shape[0]
@@ -108,7 +114,7 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     grid = Grid(series, recording)
     rows = grid.recorded_rows(_MOST_VALUES // max(len(series.channels), 4))
     values = grid.values(rows)
-    groups = _group_rows(rows, recording.stretches, card, series, skipped)
+    groups = _group_rows(rows, _without_short_alarms(recording.stretches, rows, series), card, series, skipped)
     lowest_declared = 0 if card.classes else _DECLARED_NORMAL
     is_declared = groups >= lowest_declared
     stuck_after = []
@@ -134,6 +140,17 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
         last_label=zlib.crc32(repr(labels[-1:]).encode()),
         silent=[name for name in series.names if not len(recording.readings.get(name, ()))],
     )
+
+
+def _without_short_alarms(stretches: list[Stretch], rows: Rows, series: Series) -> list[Stretch]:
+    """Return the labels, after the longest alarms. An open alarm has no end, so it is always among them.
+
+    If no alarm ever trained, each release would cut the tail off the errors, and the next threshold would be lower.
+    """
+    oldest = rows[0] * series.period if len(rows) else 0.0
+    alarms = [each for each in stretches if each.label == ALARM and each.before > oldest]
+    alarms.sort(key=lambda each: each.since - each.before)
+    return alarms[:_LONGEST_ALARMS] + [each for each in stretches if each.label != ALARM]
 
 
 def _group_rows(

@@ -170,7 +170,7 @@ def test_a_release_that_would_miss_the_fault_does_not_end_its_alarm(watching: De
     watching.releases.directory.put(watching.current.path, model().card.encode(), about)
     watching.restart()
     assert watching.run(rows(20, seed=2) * FAULT)["alarm"]
-    assert not watching.run(rows(WINDOW))["alarm"]
+    assert not watching.run(rows(2 * WINDOW))["alarm"]
 
 
 def test_an_alarm_outlasts_the_normal_readings(watching: Device) -> None:
@@ -195,7 +195,7 @@ def test_a_faulty_sensor_is_named_and_never_normal(watching: Device, current: fl
     watching.run(values[:5])
     watching.restart()
     result = watching.run(values[5:])
-    assert (result["state"], result["channels"], "alarm" in result) == (state, ["current"], False)
+    assert (result["state"], result["channels"], result["score"]) == (state, ["current"], None)
     assert watching.run(rows(WINDOW))["state"] == "ok"
 
 
@@ -326,3 +326,21 @@ async def test_a_release_that_does_not_load_is_reported_until_one_does(
     release_corrupt_file()
     result, problem = step()
     assert (result["version"], "does not load" in problem) == (2, True)
+
+
+def test_a_detectors_results_have_the_same_keys_in_every_state(device: Device) -> None:
+    results = [device.run(rows(250))]
+    device.release(model())
+    results += map(device.run, (rows(WINDOW), np.tile(rows(1), (WINDOW, 1)), rows(WINDOW) * [1, np.nan]))
+    assert [each["state"] for each in results] == ["learning", "ok", "stuck", "missing"]
+    assert {tuple(each) for each in results} == {("time", "state", "version", "channels", "score", "alarm", "channel")}
+
+
+def test_only_the_three_longest_alarms_stay_out_of_training_and_an_open_one_is_among_them(watching: Device) -> None:
+    for count, flow in ((30, 1.06), (10, 0.94), (40, 1.12)):
+        assert watching.run(rows(count, seed=count) * [flow, 1])["alarm"]
+        assert not watching.run(rows(3 * WINDOW))["alarm"]
+    assert watching.examples().x[..., 0].min() > 95
+    assert watching.run(rows(3) * [1.14, 1])["alarm"]
+    flows = watching.examples().x[..., 0]
+    assert (flows.min() < 95, flows.max() < 105) == (True, True)

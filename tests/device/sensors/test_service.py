@@ -52,7 +52,7 @@ def test_results_follow_releases_and_outlast_both_brokers(
         wait_until(lambda: pump.latest("d-1").get("state") == "learning")
         release(1)
         pump.publish_history()
-        wait_until(lambda: pump.latest("d-1").get("alarm") is False)
+        wait_until(lambda: pump.latest("d-1").get("state") == "ok")
         pump.received.clear()
         release(2)
         assert "learning" not in {each["state"] for each in pump.received["fleetfed/d-1/result"]}
@@ -60,7 +60,7 @@ def test_results_follow_releases_and_outlast_both_brokers(
         site.broker.stop()
         local.restart()
         pump.flow = 90
-        wait_until(lambda: pump.latest("d-1").get("score", 0) > 5)
+        wait_until(lambda: (pump.latest("d-1").get("score") or 0) > 5 and pump.latest("d-1")["alarm"])
         assert (pump.latest("d-1")["channel"], pump.latest("d-1", "status")["online"]) == ("flow", True)
         site.broker.start()
         stop()

@@ -1,0 +1,179 @@
+"""Count a backtest's alarms, and the labeled faults that they found. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.sensors.messages import ResultState
+from fleetfed.sdk.backtest.machine import STATES, MachineLog
+from fleetfed.sdk.backtest.replay import Backtest
+from fleetfed.sdk.backtest.timeline import DAY, WEEK
+from fleetfed.shared.data.readings.recording import Stretch
+from fleetfed.shared.model.arrays import Array
+
+_WINDOWS_AFTER: Final = 2
+"""After a fault, one window still holds it, and the off-delay takes another. An alarm is not false in that time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alarm:
+    """One alarm, from its first to its last result with ``alarm``.
+
+    Attributes:
+        machine: the machine's name.
+        since, before: its start and its end, in Unix seconds.
+        score, channel: its highest score, and the channel that contributed most to that.
+        fault: the label of the first fault that it overlaps, or an empty string.
+        is_open: whether it lasts until the end of the log.
+    """
+
+    machine: str
+    since: float
+    before: float
+    score: float
+    channel: str
+    fault: str
+    is_open: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Figures:
+    """The figures of one detector. Shares are from 0 to 1, and durations in seconds.
+
+    Attributes:
+        machine_days: the recorded time of all machines since they have learned.
+        alarms, alarms_per_machine_day: the number of alarms.
+        time_in_alarm, worst_month: their share of that time, and of the worst calendar month with a week of it.
+        time_missing, time_stuck: the shares without a score, because a sensor was missing or stuck.
+        faults, faults_found: the labeled faults in the replay, and those during which an alarm was open.
+        median_delay: from the start of a found fault to its alarm.
+        fault_time_in_alarm: the share of the faults' time with an alarm.
+        false_alarms: the alarms that overlap no labeled fault. Without labels, these are all.
+        false_time_in_alarm, longest_false_alarm: the share of the time outside faults, and the longest such stretch.
+    """
+
+    machine_days: float
+    alarms: int
+    alarms_per_machine_day: float
+    time_in_alarm: float | None
+    worst_month: float | None
+    time_missing: float | None
+    time_stuck: float | None
+    faults: int
+    faults_found: int
+    median_delay: float | None
+    fault_time_in_alarm: float | None
+    false_alarms: int
+    false_time_in_alarm: float | None
+    longest_false_alarm: float
+
+
+def faults_of(log: MachineLog) -> list[Stretch]:
+    """Return a machine's labeled faults."""
+    return [each for each in log.recording.stretches if not each.is_normal]
+
+
+def during_faults(log: MachineLog, results: Array, after: float = 0.0) -> Array:
+    """Return for each result whether it lies in a labeled fault, or at most ``after`` seconds behind one."""
+    is_during = np.zeros(len(results), np.bool_)
+    for fault in faults_of(log):
+        is_during[_between(results, fault.since, fault.before + after)] = True
+    return is_during
+
+
+def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
+    """Return the alarms of the detector or of the baseline, in order of time."""
+    alarms = []
+    for name, results in backtest.results[kind].items():
+        log = backtest.logs[name]
+        faults, after = faults_of(log), _aftermath(backtest, log)
+        for first, end in _runs(results["alarm"]):
+            since = float(results["time"][first])
+            before = float(results["time"][end - 1]) + log.series.period
+            peak = results[first + np.nanargmax(results["score"][first:end])]
+            labels = (each.label for each in faults if each.since < before and since < each.before + after)
+            alarm = Alarm(
+                machine=name,
+                since=since,
+                before=before,
+                score=float(peak["score"]),
+                channel=log.series.names[peak["channel"]],
+                fault=next(labels, ""),
+                is_open=end == len(results),
+            )
+            alarms.append(alarm)
+    return sorted(alarms, key=lambda each: each.since)
+
+
+def summarize(backtest: Backtest, kind: str) -> Figures:
+    """Return the figures of the detector or of the baseline."""
+    watched, in_faults, outside_faults = [], [], []
+    delays: list[float | None] = []
+    longest = 0
+    for name, everything in backtest.results[kind].items():
+        log = backtest.logs[name]
+        delays += _delays(log, everything)
+        in_faults.append(everything["alarm"][during_faults(log, everything)])
+        results = everything[everything["state"] != STATES.index(ResultState.LEARNING)]
+        watched.append(results)
+        is_normal = ~during_faults(log, results, _aftermath(backtest, log))
+        outside_faults.append(results["alarm"][is_normal])
+        longest = max([longest, *(end - first for first, end in _runs(results["alarm"] & is_normal))])
+    results, alarms = np.concatenate(watched), list_alarms(backtest, kind)
+    period = next(iter(backtest.logs.values())).series.period
+    days = max(len(results), 1) * period / DAY
+    found = [each for each in delays if each is not None]
+    return Figures(
+        machine_days=days,
+        alarms=len(alarms),
+        alarms_per_machine_day=len(alarms) / days,
+        time_in_alarm=_share(results["alarm"]),
+        worst_month=_worst_month(results),
+        time_missing=_share(results["state"] == STATES.index(ResultState.MISSING)),
+        time_stuck=_share(results["state"] == STATES.index(ResultState.STUCK)),
+        faults=len(delays),
+        faults_found=len(found),
+        median_delay=float(np.median(found)) if found else None,
+        fault_time_in_alarm=_share(np.concatenate(in_faults)),
+        false_alarms=sum(not each.fault for each in alarms),
+        false_time_in_alarm=_share(np.concatenate(outside_faults)),
+        longest_false_alarm=longest * period,
+    )
+
+
+def _delays(log: MachineLog, results: Array) -> list[float | None]:
+    """Return the seconds until each replayed fault had an alarm, or None for one that was missed."""
+    delays = []
+    for fault in faults_of(log):
+        if len(results) and fault.before > results["time"][0]:
+            during = results[_between(results, fault.since, fault.before)]
+            alarmed = during["time"][during["alarm"]]
+            delays.append(float(alarmed[0] - max(fault.since, results["time"][0])) if len(alarmed) else None)
+    return delays
+
+
+def _worst_month(results: Array) -> float | None:
+    months = results["time"].astype(np.int64).astype("datetime64[s]").astype("datetime64[M]")
+    parts = (results[months == each] for each in np.unique(months))
+    return max((float(each["alarm"].mean()) for each in parts if np.ptp(each["time"]) >= WEEK), default=None)
+
+
+def _aftermath(backtest: Backtest, log: MachineLog) -> float:
+    return _WINDOWS_AFTER * backtest.run.card.input_shape[0] * log.series.period
+
+
+def _between(results: Array, since: float, before: float) -> slice:
+    return slice(*np.searchsorted(results["time"], [since, before]))
+
+
+def _runs(flags: Array) -> list[list[int]]:
+    """Return the first index and the end of each run of true values."""
+    runs: list[list[int]] = np.flatnonzero(np.diff(flags, prepend=False, append=False)).reshape(-1, 2).tolist()
+    return runs
+
+
+def _share(flags: Array) -> float | None:
+    return float(flags.mean()) if len(flags) else None

@@ -1,0 +1,169 @@
+"""Replay one machine's log as a device would live through it, with the device's own calibration and `Monitor`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed.device.sensors.messages import ResultState
+from fleetfed.device.sensors.monitor import Monitor
+from fleetfed.device.serving import calibration
+from fleetfed.device.serving.loaded_model import LoadedModel
+from fleetfed.device.serving.release import describe
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.training.anomaly import Anomaly
+from fleetfed.device.training.calibrate import Inferring, calibrate_machine
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.examples import MachineExamples, choose, windows_per_machine
+from fleetfed.shared.data.readings.payloads import Skipped
+from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
+from fleetfed.shared.data.sensor_config import SensorConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.series import Series
+
+RESULT: Final = np.dtype([("time", "f8"), ("state", "u1"), ("score", "f4"), ("alarm", "?"), ("channel", "i2")])
+"""One `SensorResult`. ``state`` is an index into `STATES`. Without a score, that is NaN and ``channel`` is -1."""
+STATES: Final = tuple(ResultState)
+_BATCH_VALUES: Final = 1 << 19
+_CHECK_SECONDS: Final = 3600.0
+"""How often a device looks for a better calibration."""
+_MOST_ROWS: Final = 100_000_000
+
+
+class MachineLog:
+    """The readings and labels of one machine.
+
+    Attributes:
+        recording, series: as given.
+        grid: the machine's rows.
+        rows: the numbers of those in which its first channel has a value.
+
+    Raises:
+        ConfigError: a channel has no valid reading.
+    """
+
+    def __init__(self, name: str, recording: Recording, series: Series) -> None:
+        self.recording = recording
+        self.series = series
+        self.grid = Grid(series, recording)
+        self.rows = self.grid.recorded_rows(_MOST_ROWS)
+        silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
+        if silent or not len(self.rows):
+            raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names[:1])}")
+
+    @property
+    def span(self) -> tuple[float, float]:
+        """The Unix times of the first row, and of the one after the last."""
+        return float(self.rows[0] * self.series.period), float((self.rows[-1] + 1) * self.series.period)
+
+    def rows_between(self, since: float, before: float) -> Rows:
+        """Return the rows from one Unix time up to, but not including, another."""
+        first, end = np.searchsorted(self.rows, [row_of(each, self.series.period) for each in (since, before)])
+        return self.rows[first:end]
+
+
+class ReplayedMachine:
+    """One machine under one detector. All times are Unix seconds.
+
+    Args:
+        log: its log.
+        card: the detector's card.
+        config: the device's ``[data]`` table.
+        margin: its ``release.anomaly_margin``.
+        start: when the replay begins. Later labels only judge the alarms, because nobody may send them in time.
+
+    Attributes:
+        entry: its latest calibration; empty before the first release.
+    """
+
+    def __init__(self, log: MachineLog, card: ModelCard, config: DataConfig, margin: float, start: float) -> None:
+        self._log = log
+        self._card = card
+        self._config = config
+        self._margin = margin
+        early = (each for each in log.recording.stretches if each.since < start)
+        self._labels = [each._replace(before=min(each.before, start)) for each in early]
+        fitting_rows = config.readings_bytes // (READING.itemsize * len(log.series.channels))
+        self._keep_seconds = min((config.sensors or SensorConfig()).keep_seconds, fitting_rows * log.series.period)
+        self._monitor = Monitor("")
+        self._alarms: dict[float, Stretch] = {}
+        self._results = [np.empty(0, RESULT)]
+        self.entry: dict[str, Any] = {}
+
+    def results(self) -> Array:
+        """Return the results so far, as an array of `RESULT`."""
+        return np.concatenate(self._results)
+
+    def examples(self, now: float) -> MachineExamples:
+        """Return the windows that a device would choose from its store at this time."""
+        self._alarms |= {each.since: each for each in self._monitor.take_alarms()}
+        stored = {}
+        for name, readings in self._log.recording.readings.items():
+            stored[name] = readings[(readings["time"] >= now - self._keep_seconds) & (readings["time"] < now)]
+        recording = Recording(stored, [*self._alarms.values(), *self._labels])
+        return choose(recording, self._card, windows_per_machine(self._config, self._card, 1), Skipped())
+
+    def serve(
+        self, model: Inferring | None, version: int, since: float, before: float, on_rows: Callable[[int], object]
+    ) -> None:
+        """Release a version, and compute the results until the next one. ``model`` is None before any training."""
+        if model is None:
+            self._score(None, self._log.rows_between(since, before), on_rows)
+            return
+        examples = self.examples(since)
+        self._calibrate(model, examples, calibration.for_new_version)
+        while len(rows := self._log.rows_between(since, before)):
+            # Each row adds at most one window, so earlier checks would find nothing.
+            lacking = calibration.windows_to_renew(self.entry) - examples.available
+            period = self._log.series.period
+            check = min(float(rows[0]) * period + max(lacking * period, period, _CHECK_SECONDS), before)
+            self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
+            since = check
+            if check < before:
+                examples = self.examples(check)
+                self._calibrate(model, examples, calibration.for_same_version)
+
+    def _calibrate(self, model: Inferring, examples: MachineExamples, rule: Callable[..., Any]) -> None:
+        old = {"machines": {"": self.entry}} if self.entry else {}
+        chosen = rule(old, {"machines": {"": calibrate_machine(model, examples, self._config, self._margin)}})
+        if chosen is not None:
+            self.entry = chosen["machines"][""]
+
+    def _release(self, model: Inferring, version: int) -> LoadedModel:
+        def run(**inputs: Array) -> dict[str, Array]:
+            (x,) = inputs.values()
+            return {"scores": model.infer(x, chunk=256)}
+
+        about = describe(HeldModel(version=version, sha256=bytes(32), card=bytes(32)), self._card, np.empty(0))
+        return LoadedModel(Path(), about | {"anomaly": self.entry["anomaly"], "machines": {"": self.entry}}, run)
+
+    def _score(self, release: LoadedModel | None, rows: Rows, on_rows: Callable[[int], object]) -> None:
+        series = self._log.series
+        size, channels = self._card.input_shape
+        numbers = {None: -1} | {name: number for number, name in enumerate(series.names)}
+        step = max(_BATCH_VALUES // (size * channels), 1)
+        for first in range(0, len(rows), step):
+            batch = rows[first : first + step]
+            windows = self._log.grid.windows(batch, size)
+            times = (batch * series.period).tolist()
+            results = []
+            for time, window, found in zip(times, windows, self._anomalies(release, windows), strict=True):
+                result = self._monitor.result(time, window, series, release, found)
+                score = np.nan if result.score is None else min(result.score, 1e38)
+                results.append((time, STATES.index(result.state), score, result.alarm, numbers[result.channel]))
+            self._results.append(np.array(results, RESULT))
+            on_rows(len(batch))
+
+    def _anomalies(self, release: LoadedModel | None, windows: Array) -> list[Anomaly | None]:
+        if release is None or not calibration.is_ready(self.entry):
+            return [None] * len(windows)
+        # The monitor ignores the score of a window with a gap.
+        found = release.anomaly(np.nan_to_num(windows))
+        pairs = zip(found.error.tolist(), found.channel.tolist(), strict=True)
+        return [Anomaly(error, found.threshold, channel) for error, channel in pairs]

@@ -1,0 +1,83 @@
+"""Decide when a backtest's fleet trains. Only the times of the readings enter this, never their values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
+from fleetfed.shared.errors import ConfigError
+
+DAY: Final = 86_400.0
+WEEK: Final = 7 * DAY
+UNITS: Final = {"d": DAY, "h": 3600.0, "min": 60.0, "s": 1.0}
+
+
+def format_duration(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two."""
+    unit = next((name for name, size in UNITS.items() if seconds >= 2 * size), "s")
+    return f"{round(seconds / UNITS[unit], 1):g} {unit}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeline:
+    """The times of a backtest.
+
+    Attributes:
+        starts: for each machine, the Unix time from which the others count.
+        releases: the seconds after that at which the fleet trains. The replay begins with the first.
+        end: the seconds at which the last log ends.
+    """
+
+    starts: dict[str, float]
+    releases: list[float]
+    end: float
+
+    def describe(self) -> list[str]:
+        """Return the timeline as sentences."""
+        first = self.releases[0]
+        renewals = "without a renewal"
+        if len(self.releases) > 1:
+            renewals = f"with a renewal every {format_duration(self.releases[1] - first)}"
+        lines = [
+            f"The first {format_duration(first)} count as normal, and train the detector (--learn).",
+            f"The other {format_duration(self.end - first)} are replayed {renewals} (--renew).",
+        ]
+        if len(set(self.starts.values())) > 1:
+            lines.append("The machines' logs cover different times, so they are replayed as if all had begun together.")
+        return lines
+
+
+def plan(spans: Mapping[str, tuple[float, float]], period: float, window: int, learn: float, renew: float) -> Timeline:
+    """Return the timeline for some logs.
+
+    Args:
+        spans: the Unix times at which each machine's log begins and ends.
+        period, window: the seconds between rows, and the rows of a window.
+        learn: the seconds of the first part; 0 for a week, or a third of a shorter log.
+        renew: the seconds between releases; 0 for only one.
+
+    Raises:
+        ConfigError: the logs are too short, or an option does not fit them.
+    """
+    firsts, lasts = np.array(list(spans.values())).T
+    most_at_once = max(np.count_nonzero((firsts <= each) & (each < lasts)) for each in firsts)
+    if most_at_once > len(spans) / 2:
+        firsts[:] = firsts.min()
+    lengths = lasts - firsts
+    least = (ENOUGH_WINDOWS + window) * period
+    needs = f"a detector needs {format_duration(least)} to learn, at a row every {period:g} s"
+    if 0 < learn < least:
+        raise ConfigError(f"--learn is {format_duration(learn)}, but {needs}. Raise it")
+    if 0 < renew < window * period:
+        raise ConfigError(f"--renew must be at least one window ({format_duration(window * period)}), or 0 for never")
+    end = float(lengths.max())
+    if max(learn, least) >= end:
+        remedy = "but --learn takes all of that. Lower it" if learn else f"but {needs}. Pass a longer log"
+        raise ConfigError(f"the log covers {format_duration(end)}, {remedy}")
+    learn = learn or max(min(WEEK, float(np.median(lengths)) / 3), least)
+    releases = np.arange(learn, end, renew or end).tolist()
+    return Timeline(starts=dict(zip(spans, firsts.tolist(), strict=True)), releases=releases, end=end)

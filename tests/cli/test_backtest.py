@@ -1,0 +1,44 @@
+import csv
+import re
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.command_line import call
+from fleetfed_testing.pumps import describe, rows, write_log
+
+from fleetfed.cli.server_options import read_inputs
+
+
+@pytest.fixture
+def log(tmp_path, monkeypatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    values = rows(900)
+    values[600:700, 0] *= 0.8
+    return write_log(tmp_path / "pump.csv", values, [""] * 600 + ["=<b>valve"] * 100 + [""] * 200)
+
+
+def test_one_file_gives_a_description_a_table_and_a_page_and_a_second_run_keeps_them(log, capsys) -> None:
+    code, first = call(capsys, "backtest", log)
+    assert code == 0
+    assert [(each["alarms"], each["faults_found"]) for each in first["figures"].values()] == [(1, 1), (1, 1)]
+    (alarm,) = csv.DictReader(Path("backtest/alarms.csv").read_text().splitlines())
+    assert (alarm["start"], alarm["channel"], alarm["fault"]) == ("2030-03-17 17:56:40", "flow", "'=<b>valve")
+    page = Path("backtest/report.html").read_text()
+    assert (set(re.findall(r'(?:src|href)="(\w+)', page)), "<b>" in page) == ({"data"}, False)
+    assert "model.card" in read_inputs("backtest/detector.toml", None)
+
+    given = "--model", "backtest/detector.toml", "--settings", "backtest/settings.toml"
+    _, second = call(capsys, "backtest", log, *given)
+    assert second["alarms"] == first["alarms"]
+    assert {Path(each).parent.name for each in second["files"]} == {"backtest-2"}
+    assert not Path("backtest-2/detector.toml").exists()
+
+
+def test_directory_with_files_is_never_written_to(log, capsys) -> None:
+    code, said = call(capsys, "backtest", log, "--out", ".")
+    assert (code, "overwrites nothing" in said["detail"]) == (2, True)
+    assert list(log.parent.iterdir()) == [log]
+
+
+def test_description_given_as_settings_is_rejected(log, capsys) -> None:
+    assert "use --model" in call(capsys, "backtest", log, "--settings", describe(log.parent))[1]["detail"]

@@ -1,0 +1,59 @@
+"""The score sees a wrong level, although the model copies it."""
+
+import re
+
+import numpy as np
+import pytest
+from fleetfed_testing.pumps import WINDOW, model, rows, windows_of
+
+from fleetfed.device.training.anomaly import detect, statistics_in
+from fleetfed.device.training.calibrate import calibrate_detector
+from fleetfed.device.training.trainer import InterruptedCheckError
+from fleetfed.device.training.window_score import describe_levels
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import load
+
+
+class CopiesLevels:
+    def __init__(self) -> None:
+        self.card = model().card
+
+    def infer(self, x, *, chunk=0):
+        return np.broadcast_to(x.mean(axis=1, keepdims=True), x.shape)
+
+
+def calibrated(values, interrupted=bool):
+    data = load(DataConfig(), model().card, arrays=windows_of(values))
+    return calibrate_detector(CopiesLevels(), data, 1.4, interrupted)
+
+
+def score(entry, window) -> float:
+    x = statistics_in(entry).standardize(np.broadcast_to(window, (1, WINDOW, 2)))
+    found = detect(x, CopiesLevels().infer(x), (), entry, entry["threshold"])
+    return float(found.error[0] / found.threshold)
+
+
+def test_constant_level_scores_1_at_the_limits_that_are_shown() -> None:
+    entry = calibrated(rows(1000))
+    limits = re.findall(r"\d[\d.]+", describe_levels(entry)[0])
+    assert [score(entry, [float(each), 10]) for each in limits] == pytest.approx([1, 1], abs=0.05)
+    assert score(entry, [100, 10]) < 0.1
+    assert score(entry, [90, 10]) > 5
+
+
+def test_level_of_a_drifting_channel_is_ignored_and_named_but_its_shape_counts() -> None:
+    entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
+    assert ["drifts" in each for each in describe_levels(entry)] == [True, False]
+    assert score(entry, [200, 10]) < 1 < score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1)))
+
+
+@pytest.mark.parametrize(("peaks", "alarms"), [(2, True), (8, False)])
+def test_far_peak_is_normal_only_if_it_recurs(peaks, alarms) -> None:
+    values = rows(1000)
+    values[100 : 100 * peaks + 1 : 100, 0] += 40
+    assert (score(calibrated(values), values[101 - WINDOW : 101]) > 1) == alarms
+
+
+def test_calibration_can_be_interrupted() -> None:
+    with pytest.raises(InterruptedCheckError):
+        calibrated(rows(100), lambda: True)

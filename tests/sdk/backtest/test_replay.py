@@ -1,0 +1,112 @@
+"""A replay gives a live device's results, from the past alone."""
+
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.pumps import START, model, rows
+
+from fleetfed.sdk.backtest import timeline
+from fleetfed.sdk.backtest.figures import list_alarms, summarize
+from fleetfed.sdk.backtest.machine import STATES
+from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, Backtest, Options, replay
+from fleetfed.sdk.run import Run
+from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.errors import ConfigError
+from tests.device.sensors.test_collector import Device
+
+FIRST = START + 1
+
+
+def recorded(values, *faults, first=FIRST) -> Recording:
+    readings = {}
+    for name, column in zip(("flow", "current"), values.T, strict=True):
+        readings[name] = np.array(list(enumerate(column.tolist(), first)), READING)
+    return Recording(readings, [Stretch(first + since, first + before, "valve") for since, before in faults])
+
+
+def replayed(machines, kind="detector", **options: Any) -> Backtest:
+    built = model(kind)
+    return replay(Run(model=built.data, card=built.card), machines, replace(Options(learn=250, renew=200), **options))
+
+
+def eventful():
+    """Return rows with a short fault, one across the renewal, a gap and a stuck sensor."""
+    values = rows(640)
+    values[300:330, 0] *= 0.94
+    values[430:480, 1] *= 1.1
+    values[540:550, 1] = np.nan
+    values[580:600, 0] = 100
+    return values
+
+
+def test_live_device_with_the_same_models_publishes_the_same_results_across_a_renewal(tmp_path) -> None:
+    values = eventful()
+    first, second = (replayed({"p1": recorded(values[:end])}) for end in (450, None))
+    device, live = Device(tmp_path), []
+    with closing(device.store):
+        device.run(values[:250])
+        for backtest, part in ((first, values[250:450]), (second, values[450:])):
+            device.release(replace(model(), data=backtest.run.model))
+            live += [device.run(row[None]) for row in part]
+    results = second.results[DETECTOR]["p1"]
+    assert [each["alarm"] for each in live] == results["alarm"].tolist()
+    assert [each["state"] for each in live] == [STATES[each] for each in results["state"]]
+    assert [each["score"] or np.nan for each in live] == pytest.approx(results["score"].tolist(), rel=1e-4, nan_ok=True)
+    assert {each["state"] for each in live} == {"ok", "missing", "stuck"}
+    assert {each["version"] for each in live if each["alarm"]} == {1, 2}
+
+
+def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> None:
+    one, other = eventful(), rows(640, size=50, seed=1)
+    before = replayed({"a": recorded(one), "b": recorded(other)})
+    one[500:] *= 1.5
+    other[450:] *= 0.5
+    after = replayed({"a": recorded(one, (350, 400), (500, 640)), "b": recorded(other)})
+    for kind in (DETECTOR, BASELINE):
+        assert before.results[kind]["a"][:250].tobytes() == after.results[kind]["a"][:250].tobytes()
+    assert [row["contributors"] for row in after.run.history] == [2] * len(after.run.history)
+
+
+def test_figures_count_found_and_missed_faults_and_false_alarms() -> None:
+    backtest = replayed({"a": recorded(eventful(), (0, 10), (300, 330), (380, 390))}, margin=2)
+    found, alarms = summarize(backtest, DETECTOR), list_alarms(backtest, DETECTOR)
+    assert [(each.channel, each.fault) for each in alarms] == [("flow", "valve"), ("current", "")]
+    assert (found.faults, found.faults_found, found.false_alarms) == (2, 1, 1)
+    assert found.median_delay == alarms[0].since - FIRST - 300 <= 4
+    assert found.longest_false_alarm == alarms[1].before - alarms[1].since == pytest.approx(60, abs=4)
+    assert found.alarms_per_machine_day == pytest.approx(2 / 390 * 86_400)
+
+
+def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left_out() -> None:
+    broken = recorded(rows(600))
+    del broken.readings["current"]
+    machines = {"old": recorded(rows(600)), "new": recorded(rows(3700), first=FIRST + 400), "broken": broken}
+    backtest = replayed(machines, renew=0, baseline=False)
+    assert [STATES[each] for each in backtest.results[DETECTOR]["new"]["state"][[0, -1]]] == ["learning", "ok"]
+    assert backtest.warnings == ["machine broken has no valid reading of current, so it is left out"]
+
+
+@pytest.mark.parametrize(
+    ("count", "options", "message"),
+    [
+        (200, {"learn": 0}, "Pass a longer log"),
+        (600, {"learn": 100}, "--learn is 100 s"),
+        (600, {"learn": 600}, "Lower it"),
+        (600, {"renew": 1}, "at least one window"),
+        (600, {"kind": "forecaster"}, "not a detector"),
+    ],
+)
+def test_replay_that_cannot_give_alarms_is_rejected(count, options, message) -> None:
+    with pytest.raises(ConfigError, match=message):
+        replayed({"a": recorded(rows(count))}, **options)
+
+
+def test_logs_keep_their_calendar_unless_most_of_them_do_not_overlap() -> None:
+    together = timeline.plan({"a": (0, 3000), "b": (500, 3000)}, 1, 30, 0, 0)
+    apart = timeline.plan({"a": (0, 3000), "b": (5000, 8000)}, 1, 30, 0, 0)
+    assert (together.starts, apart.starts) == ({"a": 0, "b": 0}, {"a": 0, "b": 5000})
+    assert together.releases == apart.releases == [1000]
+    assert "as if all had begun together" in apart.describe()[-1]
