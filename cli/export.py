@@ -145,7 +145,11 @@ def export(
 def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
-    model = read_model(file, file.with_suffix(".card"))
+    # In a device's release, the card belongs to the fleet's file.
+    trainable, card = file.with_stem(f"{file.stem}.fleet"), file.with_suffix(".card")
+    if trainable.exists() and trainable.stat().st_size != file.stat().st_size:
+        file = trainable
+    model = read_model(file, card)
     return model.file, model.encoded_card, {"name": model.card.name}
 
 

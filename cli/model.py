@@ -122,7 +122,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 @model.command(
     epilog=output.example(
         "fleetfed model build cnn.keras --out models",
-        "fleetfed model build deployed.tflite --examples samples --rehearse --out models",
+        "fleetfed model build deployed.tflite --examples samples.npz --rehearse --out models",
         "fleetfed model build deployed.tflite --classes 3 --last-layers 1 --out models",
         "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
@@ -275,7 +275,7 @@ def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
 @model.command(
     epilog=output.example(
         "fleetfed model check cnn.keras",
-        "fleetfed model check deployed.tflite --data pictures",
+        "fleetfed model check deployed.tflite --data recordings",
         "fleetfed model check mymodel.py:net --loss mse",
     )
 )

@@ -67,8 +67,7 @@ def parse_labels(content: bytes) -> tuple[str, ...]:
 def _without_numbers(lines: list[str]) -> list[str]:
     """Return the names in the order of their numbers, if the lines count from 0 or from 1. Else return the lines."""
     numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED.fullmatch, lines) if match}
-    first = 0 if 0 in numbered else 1
-    is_counted = sorted(numbered) == list(range(first, first + len(lines)))
+    is_counted = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
     # In "1 euro" and "2 euro", the number is the name.
     if not is_counted or len(set(numbered.values())) <= len(lines) / 2:
         return lines

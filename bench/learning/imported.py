@@ -37,8 +37,8 @@ from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.model.interpreter import Adam, Model
 
-BESIDE_KERAS: Final = ("build", "step", "drift", "cache")
-PARTS: Final = (*BESIDE_KERAS, "pixels", "forgetting", "write-back")
+NEEDS_KERAS: Final = ("build", "step", "drift", "cache")
+PARTS: Final = (*NEEDS_KERAS, "pixels", "forgetting", "write-back")
 INT8: Final = "pretrainedResnet_quant.tflite"
 KERAS: Final = "pretrainedResnet.h5"
 BUILD_LIMIT: Final = 0.1
@@ -168,7 +168,7 @@ def main() -> int:
     stored, original = np.load(options.images), options.models / INT8
     clean = stored["x"].astype(np.float32)
     np.savez(options.runs / "examples.npz", x=clean[1000:1064])
-    if set(options.parts) & set(BESIDE_KERAS):
+    if set(options.parts) & set(NEEDS_KERAS):
         keras_seconds(options.models, options.runs)
         build(original, options.runs, "restored", "--examples", str(options.runs / "examples.npz"))
         build(original, options.runs, "folded")

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.pixels import Pixels, ask_for_range
+from fleetfed.shared.model.pixels import BYTES, Pixels, ask_for_range, picture_shape
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,9 +147,12 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
     if array.dtype == np.uint8 and wanted.get("pixels"):
         pixels = Pixels(black=tuple(wanted["pixels"]["black"]), white=tuple(wanted["pixels"]["white"]))
         if not pixels.is_known:
-            raise ConfigError(f"the model does not give the range of its pixels. {ask_for_range(shape)}")
+            raise ConfigError(f"the model does not specify the range of its pixels. {ask_for_range(shape)}")
         array = pixels.apply(array, shape)
-    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw_bytes(wanted["range"], wanted["scaling"]):
+    takes_raw = takes_raw_bytes(wanted["range"], wanted["scaling"])
+    if picture_shape(shape) and wanted["range"]:
+        takes_raw = tuple(wanted["range"]) == BYTES.range
+    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
         raise ConfigError(
             f"{wanted['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
             "To scale to [0, 1], pass x.astype('float32') / 255"

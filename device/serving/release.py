@@ -294,10 +294,15 @@ class Releases:
         if card.origin is None:
             return b""
         try:
-            return run_on(self._trainer, WriteBack(card, model), Signals())
+            written = run_on(self._trainer, WriteBack(card, model), Signals())
         # The process may hold so many examples that its memory runs out, so this reason stays on the device.
         except (ConfigError, MemoryError, ProcessFailedError, UserCodeError) as error:
             raise HeldBackError(HeldBack.UNUSABLE, f"its weights were not written back: {error}"[:300]) from error
+        if not isinstance(written, bytes) or len(written) != card.origin.file.size:
+            raise HeldBackError(
+                HeldBack.UNUSABLE, "the training process did not return a file of the original's length"
+            )
+        return written
 
     def _hold_back(self, model: HeldModel, version: int, reason: HeldBack, detail: str) -> None:
         self._held_back = reason

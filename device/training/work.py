@@ -29,8 +29,10 @@ from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.reading import READING
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.probe import probe
+from fleetfed.shared.model.runtime import load_runtime
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import Plan, Training
 from fleetfed.shared.wire.metric import worse_by
@@ -186,6 +188,9 @@ class WriteBack:
     def __call__(self, trainer: Trainer, signals: Signals) -> bytes:
         """Return and raise as `written_back`."""
         try:
+            # The built-in trainer runs the file in `Measure`. Another one may measure nothing, and lack the runtime.
+            if type(trainer) is not TfliteTrainer and _has_runtime():
+                measure(self.model, self.card, None, threads=1, interrupted=bool)
             return written_back(self.model, self.card)
         finally:
             memory.trim(self.card.parameters)
@@ -282,9 +287,18 @@ class Tune:
                 float(measure(each, self.card, examples[1], threads=1, interrupted=signals.cancelled).mean())
                 for each in (self.model, tuned.file)
             )
+            tuned = replace(tuned, before=replace(tuned.before, score=before), after=replace(tuned.after, score=after))
             return replace(tuned, file=None) if worse_by(before, after, self.card.metric) > 0 else tuned
         finally:
             memory.trim(self.card.parameters)
+
+
+def _has_runtime() -> bool:
+    try:
+        load_runtime()
+    except ConfigError:
+        return False
+    return True
 
 
 def _module_of(trainer: Trainer) -> Any:

@@ -18,7 +18,7 @@ def describe_pixels(described: Input, reason: str = "") -> str:
     if pixels.is_known:
         return f"A picture's bytes from 0 to 255 become {pixels} in input {described.name}{because}."
     return (
-        f"The pixel range of input {described.name} is not known{because}. So devices reject pictures, and take only "
+        f"If input {described.name} takes pictures, their range is not known{because}. So devices take only "
         f"values that are scaled already. {ask_for_range(described.shape)}."
     )
 

@@ -15,7 +15,7 @@ from fleetfed.models.importer import head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
 from fleetfed.models.importer.interface import describe_outputs
-from fleetfed.models.importer.layers import find_layers, looks_untrained
+from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained
 from fleetfed.models.importer.network import Network, read_network
 from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
 from fleetfed.models.importer.options import ImportOptions
@@ -81,6 +81,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
 
     program = replace(trainable.program(), rehearses=options.rehearse)
     file, card = _write(program, data, options, _FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
+    card = replace(card, is_pretrained=not options.classes and has_clearly_trained_head(original))
     batch = x[np.arange(options.batch) % len(x)]
     built = assemble(file, card, program.first_weights(), "float32")
     with Model(built.data, card) as model:

@@ -1,9 +1,10 @@
-"""Complete a network's inputs and outputs with their pixel range and class names. The user's word comes first."""
+"""Complete a network's inputs and outputs with their pixel range and class names. Options take precedence."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Final
 
 from fleetfed.models.builder.assembly import check_names, describe_input
 from fleetfed.models.builder.pictures import describe_pixels
@@ -11,14 +12,16 @@ from fleetfed.models.importer.interface import End, describe_inputs, describe_ou
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.pixel_range import with_pixel_range
+from fleetfed.models.importer.pixel_range import held_share, with_pixel_range
 from fleetfed.models.labels import packed_labels, read_label_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task, main_output
 
+_MOSTLY: Final = 0.8
+
 
 class Description:
-    """What the options, an export's card and the file itself give about a model.
+    """What the options, an export's card and the file itself specify about a model.
 
     Args:
         data, original: the file, and the imported part of it.
@@ -55,7 +58,16 @@ class Description:
                     # An input without a channel axis more often takes sensor windows.
                     if len(inputs[at].shape) == 3:
                         self.notes.append(describe_pixels(inputs[at], reason))
-        return describe_input(inputs, options.input_range, options.input_unit, options.columns)
+        described = describe_input(inputs, options.input_range, options.input_unit, options.columns)
+        pixels = described[0].pixel_rule
+        if options.input_range is not None and pixels is not None:
+            held = held_share(network, next(iter(network.inputs.values())), pixels)
+            if held < _MOSTLY:
+                self.notes.append(
+                    f"The input's quantization clips {1 - held:.0%} of the range {pixels}, so that is probably wrong. "
+                    "--input-range takes the real values, before your application quantizes them."
+                )
+        return described
 
     def outputs(self, network: Network) -> list[End]:
         """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
@@ -74,13 +86,27 @@ class Description:
             ends = describe_outputs(network, Task.CLASSIFICATION, None)
             main = ends[0]
         check_names(options.name, names, main.output.classes)
+        if names and options.add_classes:
+            self._check_old_names(names[: -options.add_classes])
         named = replace(main, output=replace(main.output, class_names=names))
         return [named if end is main else end for end in ends]
+
+    def _check_old_names(self, names: tuple[str, ...]) -> None:
+        """Raise `ConfigError` if a class that the head keeps has moved. It may get another name."""
+        card, (tensor,) = self._options.card, self._original.outputs.values()
+        known = card.class_names if card else self._packed_names(tensor, len(names))
+        for number, (name, old) in enumerate(zip(names, known, strict=False)):
+            if name != old and name in known:
+                raise ConfigError(
+                    f"its class {number} is {old!r}, not {name!r}. List the old classes first, in their order"
+                )
 
     def _find_names(self, end: End) -> tuple[str, ...]:
         classes = end.output.classes or math.prod(end.output.shape)
         names = self._packed_names(end.tensor, classes) if classes > 1 else ()
-        if not names and end.output.classes:
+        if names:
+            self.notes.append("The class names come from the label file that is packed into the model.")
+        elif end.output.classes:
             names = self._nearby_names(classes)
             if not names:
                 self.notes.append("The file does not name its classes. If your data does, pass --label-file.")
@@ -88,17 +114,14 @@ class Description:
 
     def _packed_names(self, tensor: int, classes: int) -> tuple[str, ...]:
         try:
-            names = packed_labels(self._data, classes, self._metadata.label_files.get(tensor, ""))
+            return packed_labels(self._data, classes, self._metadata.label_files.get(tensor, ""))
         except ValueError as error:
             self.notes.append(f"The packed label file is ignored: {error}.")
             return ()
-        if names:
-            self.notes.append("The class names come from the label file that is packed into the model.")
-        return names
 
     def _nearby_names(self, classes: int) -> tuple[str, ...]:
         path = self._options.nearby_labels
-        if path is None or not path.is_file():
+        if path is None or path.is_symlink() or not path.is_file():
             return ()
         try:
             names = read_label_file(path)

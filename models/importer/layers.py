@@ -124,9 +124,19 @@ def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
 
 def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
     """Return whether all kernels still have the uniform random values with which Keras and PyTorch begin."""
+    peaks = _peaks(network, layers)
+    return bool(peaks) and bool(np.median(peaks) < _UNIFORM_PEAK)
+
+
+def has_clearly_trained_head(network: Network) -> bool:
+    """Return whether the last kernel that is large enough to tell has left its uniform random values."""
+    return any(peak >= _UNIFORM_PEAK for peak in _peaks(network, find_layers(network))[-1:])
+
+
+def _peaks(network: Network, layers: Sequence[Layer]) -> list[float]:
     peaks = []
     for layer in layers:
         kernel = network.values(layer.weights.get(KERNEL, layer.weights.get("right", ABSENT)))
         if kernel is not None and kernel.size >= 100:
             peaks.append(np.abs(kernel).max() / max(np.sqrt(np.square(kernel).mean()), 1e-30))
-    return bool(peaks) and bool(np.median(peaks) < _UNIFORM_PEAK)
+    return peaks

@@ -11,6 +11,7 @@ from fleetfed.shared.model.pixels import UNKNOWN, USUAL, Pixels
 
 _MOST_UNSEEN: Final = 0.1
 """The part of a range that calibration may have missed, because its pictures had no pure black or white."""
+_LEAST_HELD: Final = 0.6
 _ROUNDING: Final = 1.5 / 255
 """The part of a range by which a quantizer moves its ends, so that 0 falls on a step."""
 _KEEPS_VALUES: Final = ("QUANTIZE", "RESHAPE", "TRANSPOSE", "EXPAND_DIMS")
@@ -28,22 +29,33 @@ def with_pixel_range(
         is_trained: whether the weights are trained. Others can learn with any range.
     """
     if described.scaling is Scaling.RAW:
-        return described, "the input's type gives that"
+        return described, "the input takes integers"
     limits = _quantized_range(network, number)
     usual = next((each for each in USUAL if limits and each.fits(described.shape) and _matches(limits, each)), None)
     unknown = replace(described, pixels=UNKNOWN) if is_trained else described
     if declared is not None and not declared.fits(described.shape):
         return unknown, "the file's metadata does not fit the input"
     if declared is not None and usual is not None and not _matches(declared.range, usual):
-        return unknown, f"the file's metadata gives {declared}, but its quantization gives {usual}"
+        return unknown, f"the file's metadata specifies {declared}, but its quantization suggests {usual}"
+    if declared is not None and held_share(network, number, declared) < _LEAST_HELD:
+        return unknown, f"the file's metadata specifies {declared}, which its quantization cannot hold"
     pixels = declared or usual
     if pixels is None:
-        return unknown, "the file does not give a usual range"
+        return unknown, "the file does not specify a usual range"
     if limits and len(pixels.black) == 1 and _matches(limits, pixels, unseen=_ROUNDING):
         # Each byte then falls exactly on its own step, as in an application that passes the bytes on.
         pixels = Pixels(black=(round(limits[0], 6),), white=(round(limits[1], 6),))
-    source = "metadata" if declared else "quantization"
-    return replace(described, range=pixels.range, pixels=pixels), f"the file's {source} gives that"
+    source = "the file's metadata specifies that"
+    if declared is None and limits:
+        source = f"the input is quantized from {limits[0]:.4g} to {limits[1]:.4g}"
+    return replace(described, range=pixels.range, pixels=pixels), source
+
+
+def held_share(network: Network, number: int, pixels: Pixels) -> float:
+    """Return the part of a pixel range, from 0 to 1, that an input's quantization does not clip."""
+    black, white = pixels.range
+    low, high = _quantized_range(network, number) or (black, white)
+    return max(min(high, white) - max(low, black), 0) / (white - black)
 
 
 def _quantized_range(network: Network, number: int) -> tuple[float, float] | None:
@@ -63,4 +75,7 @@ def _matches(limits: tuple[float, float], pixels: Pixels, *, unseen: float = _MO
     """Return whether some limits lie within a pixel range, and leave out at most this part of it."""
     black, white = pixels.range
     gaps = (limits[0] - black) / (white - black), (white - limits[1]) / (white - black)
+    if len(pixels.black) > 1:
+        # Another dataset's mean and deviation have a similar range.
+        unseen = min(unseen, 2 * _ROUNDING)
     return min(gaps) >= -_ROUNDING and sum(map(abs, gaps)) <= unseen

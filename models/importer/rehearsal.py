@@ -68,7 +68,7 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
     covered = len(np.unique(np.nonzero(rehearsed)[-1] if card.task is Task.MULTI_LABEL else rehearsed))
     return replace(built, card=replace(built.card, rehearsal=rehearsal)).with_notes(
         f"The trainable file holds {len(x)} of the examples ({format_size(x.nbytes + y.nbytes)}). Everyone who gets it "
-        "can read them: devices, gateways, brokers and viewers.",
+        "can read them: devices and their applications, gateways, brokers and viewers.",
         f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered:,} of {card.classes:,} "
         f"classes. The other {held_out} measure each version's agreement with the original.",
     )

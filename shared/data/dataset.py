@@ -50,7 +50,8 @@ class Dataset:
         target_dtype: the dtype in which a model takes ``y``; by default its own.
         w: sample weights as `Model` takes them, or None.
         origins: as in `Content`.
-        pixels: by an input's name, the rule that replaces its scale if it holds the bytes of pictures.
+        pixels: by an input's name, the rule that replaces its scale if it holds the bytes of pictures. It adds
+            an offset, so only `batch` has the values that a model takes.
 
     Attributes:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.

@@ -116,7 +116,7 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
 
 def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> FittedInput:
     if not pixels.is_known:
-        problem = f"{where}: the model is trained, but does not give the range of its pixels"
+        problem = f"{where}: the model is trained, but does not specify the range of its pixels"
         raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
     black, white = pixels.range
     # Only a range that begins at 0 can be reached with the factor that the error suggests.

@@ -327,6 +327,7 @@ class ModelCard:
         outputs: what the model returns and learns.
         series: the timed readings that make up its input, or None.
         features: the outputs of its frozen base, if devices cache them.
+        is_pretrained: whether an import has kept a trained head. For other models, only the weights show that.
         origin: the ordinary file that applications get, with the trained weights; None if they get this file.
         rehearsal: the examples in the file that devices rehearse, or None.
         metrics: those that the model was compiled with, except its own. Rounds report them by default.
@@ -352,6 +353,7 @@ class ModelCard:
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
     series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     features: Features | None = field(default=None, metadata=codec.SPARSE)
+    is_pretrained: bool = field(default=False, metadata=codec.SPARSE)
     origin: Origin | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     rehearsal: Rehearsal | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)
@@ -588,7 +590,7 @@ class ModelCard:
         if self.origin is not None and len(data) == self.origin.file.size:
             raise ConfigError(
                 f"model {self.name}: this is the ordinary file that applications run, but the card next to it belongs "
-                "to the trainable file. It needs no export. To import it, copy it to a directory without the card"
+                "to the trainable file. To import it, copy it to a directory without the card"
             )
         if len(data) != self.file_bytes:
             problem = f"the file has {len(data)} bytes, but its card expects {self.file_bytes}"

@@ -45,7 +45,7 @@ class Pixels:
     """The values that a model takes for the bytes 0 and 255.
 
     Attributes:
-        black, white: one value for all channels, or one for each. They are empty if a trained model does not give them.
+        black, white: one value for all channels, or one for each. They are empty if the model does not specify them.
     """
 
     black: Annotated[tuple[float, ...], Length(0, 4)] = ()
@@ -107,6 +107,6 @@ def ask_for_range(shape: tuple[int, ...]) -> str:
         if pixels.fits(shape):
             choices.append(f"`{_listed(pixels.black)} {_listed(pixels.white)}` for {formula}")
     return (
-        "Build the model with --input-range BLACK WHITE (`input_range` in fleetfed.build), as your application scales "
+        "Build the model with --input-range LOW HIGH (`input_range` in fleetfed.build), as your application scales "
         f"each byte x: {', '.join(choices)}"
     )

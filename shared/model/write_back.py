@@ -32,6 +32,8 @@ NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
 """The roles of a batch normalization's weights."""
 EPSILON: Final = 1e-3
 """Of batch normalization, as in Keras."""
+_MOST_GROWTH: Final = 256.0
+"""Of a kernel's largest scale. The activations keep theirs, and runtimes reject a file whose scales differ too much."""
 
 Floats = NDArray[np.float32]
 
@@ -54,7 +56,9 @@ def original_of(trained: bytes | memoryview, card: ModelCard) -> bytes:
     if card.origin is None:
         reason = "was not imported from a .tflite file"
         if card.is_imported:
-            reason = "has a new head, or does not fit its original file for another reason that the import has named"
+            reason = (
+                "does not fit its original file: it has a new head, shares weights with a subgraph, or is standardized"
+            )
         raise ConfigError(f"model {card.name} {reason}. Export it as a new file with `fleetfed model export`")
     card.check_file(trained)
     return card.origin.file.read(trained)
@@ -176,13 +180,18 @@ def _trained_values(
 
 def _store_layer(layer: OriginLayer, tensors: Mapping[str, Stored], values: Mapping[str, Floats]) -> list[str]:
     """Store a layer's weights, and describe those that were clipped. Only a kernel's scale can grow."""
-    if KERNEL in values and not layer.keeps_scales:
+    too_large = ValueError(f"the weights of layer {layer.name} are too large")
+    if not all(np.isfinite(each).all() for each in values.values()):
+        raise too_large
+    grid = tensors[KERNEL].grid if KERNEL in values else None
+    if grid is not None and not layer.keeps_scales:
+        limit = _MOST_GROWTH * float(grid.scale.max())
         _widen_scales(tensors[KERNEL], tensors.get(BIAS), values)
+        if not grid.scale.max() <= limit:
+            raise too_large
     clipped = []
     for role, each in values.items():
         tensor = tensors[role]
-        if not np.isfinite(each).all() or (tensor.grid and not np.isfinite(tensor.grid.scale).all()):
-            raise ValueError(f"the weights of layer {layer.name} are too large")
         if count := _count_outside(tensor, each):
             clipped.append(f"{count:,} of {each.size:,} in {layer.name}/{role}")
         _store(tensor, each, _filter_axes(each, layer.is_depthwise) if role == KERNEL else ())
@@ -200,8 +209,7 @@ def _count_outside(tensor: Stored, values: Floats) -> int:
 
 def _widen_scales(kernel: Stored, bias: Stored | None, values: Mapping[str, Floats]) -> None:
     """Widen the scale of each filter that has outgrown it. An integer bias has the kernel's scale times the input's."""
-    if kernel.grid is None:
-        return
+    assert kernel.grid is not None
     growth = _growth(kernel, values[KERNEL])
     if bias is not None and bias.grid is not None:
         # Half of the accumulator's range stays free for the sum of the products.

@@ -39,7 +39,7 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     before = Path("models/more.tflite").read_bytes()
     assert call(capsys, "model", "build", "models/more.tflite", "--out", "copy")[0] == 0
     assert Path("copy/more.tflite").read_bytes() == before
-    assert "is trainable already" in call(capsys, "model", "build", "models/more.tflite", "--classes", 3)[1]["detail"]
+    assert "is trainable already" in call(capsys, "model", "build", "models/more.tflite", "--batch", 3)[1]["detail"]
     Path("models/more.card").unlink()
     assert "its .card file is missing" in call(capsys, "model", "build", "models/more.tflite")[1]["detail"]
 

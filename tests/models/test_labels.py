@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from fleetfed.models.labels import packed_labels, parse_labels
 from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.untrained import is_untrained
 
 NAMES = "nut", "hex bolt", "washer"
 TEXT = "\n".join(NAMES)
@@ -30,7 +32,9 @@ def test_usual_label_files_give_the_names_in_the_order_of_the_classes(text) -> N
     assert parse_labels(text.encode()) == NAMES
 
 
-@pytest.mark.parametrize("names", [("1 euro", "2 euro"), ("30 zone", "50 limit"), ("0", "1", "NaN")])
+@pytest.mark.parametrize(
+    "names", [("1 euro", "2 euro"), ("2 people", "1 person"), ("30 zone", "50 limit"), ("0", "1", "NaN")]
+)
 def test_number_that_is_part_of_a_name_stays(names) -> None:
     assert parse_labels("\n".join(names).encode()) == names
 
@@ -103,3 +107,17 @@ def test_label_matches_a_first_synonym_or_a_name_like_a_number_but_not_two_class
     assert [targets.number(each) for each in ("Tabby", "tabby, tabby cat", "2", "NaN")] == [0, 0, 2, 3]
     with pytest.raises(ValueError, match="several of the model's classes"):
         targets.number("crane")
+
+
+def test_added_class_cannot_reorder_the_packed_ones() -> None:
+    file = packed(classifier(), {"labels.txt": TEXT})
+    assert imported(file, add_classes=1, class_names=[*NAMES, "pin"]).card.classes == 4
+    with pytest.raises(ConfigError, match="class 0 is 'nut', not 'hex bolt'"):
+        imported(file, add_classes=1, class_names=sorted([*NAMES, "pin"]))
+
+
+def test_trained_head_with_a_constant_bias_counts_as_trained() -> None:
+    graph = perceptron(50, 3)
+    graph.body.operators[0].inputs[2] = graph.add_constant(np.zeros(3, np.float32))
+    built = imported(graph, task="classification")
+    assert not is_untrained(built.data, built.card)

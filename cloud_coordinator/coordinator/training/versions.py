@@ -378,7 +378,10 @@ class Versions:
                 # A problem with the validation set must not discard the fleet's training.
                 _log.error("version %d was not evaluated: %s", number, error)
         metrics = {} if validation is None else dict(validation.values)
-        metrics |= measure_agreement(step.patched.file, card)
+        try:
+            metrics |= measure_agreement(step.patched.file, card)
+        except (ConfigError, ValueError, RuntimeError) as error:
+            _log.error("the agreement of version %d with the original was not measured: %s", number, error)
         metrics["step"] = step.moved
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss

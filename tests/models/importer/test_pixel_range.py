@@ -43,6 +43,8 @@ def test_pictures_get_the_range_that_the_file_gives(tmp_path, file, expected) ->
     [
         {},
         {"limits": (0, 0.7)},
+        {"limits": (-2, 2.4)},
+        {"limits": (0, 0.8), "metadata": metadata_with([0], [1])},
         {"limits": (-123.7, 140)},
         {"limits": (0, 255), "metadata": metadata_with([127.5], [127.5])},
         {"metadata": metadata_with([1, 2], [1, 1])},
@@ -70,3 +72,7 @@ def test_range_may_differ_by_channel(tmp_path) -> None:
 def test_invalid_range_is_rejected(ends) -> None:
     with pytest.raises(ConfigError, match="range"):
         imported(classifier(), input_range=ends)
+
+
+def test_range_that_the_quantization_clips_gets_a_note() -> None:
+    assert any("clips 50%" in note for note in imported(classifier(limits=(0, 1)), input_range=(-1, 1)).notes)

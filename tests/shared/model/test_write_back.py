@@ -194,10 +194,11 @@ def test_card_that_names_an_activation_no_tensor_or_another_layers_kernel_is_rej
         write_back(built.data, replace(built.card, origin=replace(built.card.origin, layers=layers)))
 
 
-def test_weights_that_overflow_are_rejected() -> None:
+@pytest.mark.parametrize("value", [1e6, 3e38])
+def test_weights_that_no_runtime_would_load_are_rejected(value) -> None:
     built = imported(ORIGINAL)
     with pytest.raises(ConfigError, match="too large"):
-        write_back(changed(built, lambda weights: np.full_like(weights, 3e38)), built.card)
+        write_back(changed(built, lambda weights: np.full_like(weights, value)), built.card)
 
 
 def test_corrupt_original_with_a_matching_card_keeps_its_length_or_is_rejected() -> None:
