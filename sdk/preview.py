@@ -30,6 +30,7 @@ from fleetfed.shared.system.console import printable
 _MOST_SCORED: Final = 400
 _FEWEST_JUDGED: Final = 10
 _MOST_LISTED: Final = 12
+_LUCK: Final = 0.03
 _ONE_CLASS: Final = 0.9
 """With such a share of one class in the data, a good model and a constant answer cannot be told apart."""
 
@@ -43,12 +44,14 @@ class Preview:
         warnings: what training on this data can damage.
         accuracy: that of a trained head, from 0 to 1; None for other models.
         guessing: why training should not start, or an empty string.
+        notes: what reading the data has skipped or found odd. Devices report that too.
     """
 
     lines: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     accuracy: float | None = None
     guessing: str = ""
+    notes: list[str] = field(default_factory=list)
 
     def check(self, *, allow_low_score: bool) -> None:
         """Raise `ConfigError` if the model only guesses, unless that is allowed."""
@@ -68,10 +71,11 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     takes_pictures = card.series is None and any(each.pixel_rule for each in card.inputs)
     if not sources or not (is_trained or takes_pictures):
         return Preview()
-    parts = _read(sources, card)
+    notes: list[str] = []
+    parts = _read(sources, card, notes)
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
-        return Preview(lines + _describe_classes(card) if lines else [])
+        return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
 
     model = OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
     rng = np.random.default_rng(0)
@@ -87,14 +91,16 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     present = [number for number in range(card.classes) if counts[number]]
     lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {_list_classes(card, present)}.")
     scored = _judge(card, np.array(labels), np.array(answers))
-    return replace(scored, lines=lines + scored.lines, warnings=_warn_of_forgetting(card, counts))
+    warnings = scored.warnings + _warn_of_forgetting(card, counts)
+    return replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes)
 
 
 def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
     """Return and raise as `preview`, for one device's data or for a directory with that of each."""
     card = datasets.name_columns(file, card, str(path), None)
     sources = {name: DataSource(DataConfig(path=each)) for name, each in datasets.paths_of(path).items()}
-    return preview(file, card, sources)
+    seen = preview(file, card, sources)
+    return replace(seen, warnings=seen.warnings + list(map(printable, seen.notes[:_MOST_LISTED])))
 
 
 def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
@@ -110,13 +116,15 @@ def _describe_classes(card: ModelCard) -> list[str]:
     return [f"Classes: {_list_classes(card, range(card.classes))}."] if card.class_names else []
 
 
-def _read(sources: Mapping[str, DataSource], card: ModelCard) -> Iterator[Dataset]:
+def _read(sources: Mapping[str, DataSource], card: ModelCard, notes: list[str]) -> Iterator[Dataset]:
     for device, source in sources.items():
         try:
-            yield dataset.load(source.config, card, arrays=source.arrays)
+            data = dataset.load(source.config, card, arrays=source.arrays)
         except ConfigError as error:
             error.add_note(f"This happened on device {device}.")
             raise
+        notes += (f"{device}: {note}" for note in data.notes)
+        yield data
 
 
 def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
@@ -138,16 +146,37 @@ def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
 def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
     accuracy = float(np.mean(labels == answers))
     chance = 1 / card.classes
-    classes, counts = np.unique(labels, return_counts=True)
-    if counts.max() < _ONE_CLASS * len(labels):
-        # With a wrong pixel range, a model tends to give one answer. That may be a class of which the data has many.
-        shuffled = np.dot(counts / len(labels), [np.mean(answers == each) for each in classes])
-        chance = max(chance, float(shuffled))
     score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
     guessing = ""
     if len(labels) >= _FEWEST_JUDGED and is_near_chance(accuracy, chance):
         guessing = f"model {card.name} is trained, but scores near chance: {score}. {LIKELY_CAUSES}"
-    return Preview([f"Before training, the model scores {score}."], accuracy=accuracy, guessing=guessing)
+    elif len(labels) >= _FEWEST_JUDGED and _ignores_input(labels, answers):
+        shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
+        guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {LIKELY_CAUSES}"
+    lines = [f"Before training, the model scores {score}."]
+    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, guessing=guessing)
+
+
+def _ignores_input(labels: Array, answers: Array) -> bool:
+    """Return whether answers are right only by their frequency. A wrong pixel range tends to give a constant one."""
+    classes, counts = np.unique(labels, return_counts=True)
+    shuffled = np.dot(counts / len(labels), [np.mean(answers == each) for each in classes])
+    return bool(counts.max() < _ONE_CLASS * len(labels) and np.mean(labels == answers) < shuffled + _LUCK)
+
+
+def _warn_of_swaps(card: ModelCard, labels: Array, answers: Array) -> list[str]:
+    usual = {}
+    for label in np.unique(labels).tolist():
+        given = answers[labels == label].tolist()
+        ((answer, count),) = Counter(given).most_common(1)
+        if answer != label and count > max(len(given), _FEWEST_JUDGED) / 2:
+            usual[label] = answer
+    swapped = [label for label, answer in usual.items() if usual.get(answer) == label]
+    if not swapped:
+        return []
+    return [
+        f"the model mostly mistakes some classes for each other ({_list_classes(card, swapped)}). Check their order"
+    ]
 
 
 def _warn_of_forgetting(card: ModelCard, counts: Counter[int]) -> list[str]:

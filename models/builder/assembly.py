@@ -145,9 +145,12 @@ def describe_model(card: ModelCard, input_range: InputRange | None, class_names:
         ConfigError: they do not fit the model.
     """
     if input_range is not None:
-        if not card.inputs or card.rehearsal is not None:
+        inputs = card.inputs and describe_input(card.inputs, input_range, "", ())
+        # Only the import can compare a range with the original's quantization.
+        is_fixed = card.is_imported and card.inputs[0].range and inputs != card.inputs
+        if not inputs or is_fixed:
             raise ConfigError(f"the input range of model {card.name} cannot change. Omit it, or build the model again")
-        card = replace(card, inputs=describe_input(card.inputs, input_range, "", ()))
+        card = replace(card, inputs=inputs)
     if class_names:
         check_names(card.name, class_names, card.classes)
         card = card.with_class_names(class_names)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Final
 
 from fleetfed.models.builder.assembly import check_names, describe_input
 from fleetfed.models.builder.pictures import describe_pixels
@@ -12,12 +11,10 @@ from fleetfed.models.importer.interface import End, describe_inputs, describe_ou
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.pixel_range import held_share, with_pixel_range
+from fleetfed.models.importer.pixel_range import check_held, with_pixel_range
 from fleetfed.models.labels import packed_labels, read_label_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task, main_output
-
-_MOSTLY: Final = 0.8
 
 
 class Description:
@@ -61,12 +58,7 @@ class Description:
         described = describe_input(inputs, options.input_range, options.input_unit, options.columns)
         pixels = described[0].pixel_rule
         if options.input_range is not None and pixels is not None:
-            held = held_share(network, next(iter(network.inputs.values())), pixels)
-            if held < _MOSTLY:
-                self.notes.append(
-                    f"The input's quantization clips {1 - held:.0%} of the range {pixels}, so that is probably wrong. "
-                    "--input-range takes the real values, before your application quantizes them."
-                )
+            check_held(network, next(iter(network.inputs.values())), pixels)
         return described
 
     def outputs(self, network: Network) -> list[End]:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from fleetfed.models.importer.network import Network
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.pixels import UNKNOWN, USUAL, Pixels
 
@@ -37,7 +38,7 @@ def with_pixel_range(
         return unknown, "the file's metadata does not fit the input"
     if declared is not None and usual is not None and not _matches(declared.range, usual):
         return unknown, f"the file's metadata specifies {declared}, but its quantization suggests {usual}"
-    if declared is not None and held_share(network, number, declared) < _LEAST_HELD:
+    if declared is not None and _held_share(network, number, declared) < _LEAST_HELD:
         return unknown, f"the file's metadata specifies {declared}, which its quantization cannot hold"
     pixels = declared or usual
     if pixels is None:
@@ -51,7 +52,17 @@ def with_pixel_range(
     return replace(described, range=pixels.range, pixels=pixels), source
 
 
-def held_share(network: Network, number: int, pixels: Pixels) -> float:
+def check_held(network: Network, number: int, pixels: Pixels) -> None:
+    """Raise `ConfigError` if an input's quantization clips much of the range that the user has given."""
+    limits = _quantized_range(network, number)
+    if limits and _held_share(network, number, pixels) < _LEAST_HELD:
+        raise ConfigError(
+            f"its input is quantized from {limits[0]:.4g} to {limits[1]:.4g}, and cannot hold the range {pixels}. Omit "
+            "--input-range, or pass the real values instead of the integers that your application stores"
+        )
+
+
+def _held_share(network: Network, number: int, pixels: Pixels) -> float:
     """Return the part of a pixel range, from 0 to 1, that an input's quantization does not clip."""
     black, white = pixels.range
     low, high = _quantized_range(network, number) or (black, white)

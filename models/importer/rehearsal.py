@@ -16,6 +16,7 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Rehearsal
 from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of
 from fleetfed.shared.system.output import format_size
 
@@ -59,16 +60,21 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
     lowest = np.minimum(logits.min(axis=-1, keepdims=True), _UNLIKELY)
     added = lowest.repeat(card.output.shape[-1] - logits.shape[-1], axis=-1)
     y = np.concatenate([logits, added], axis=-1, dtype=np.float32)
+    held_out = round(_HELD_OUT * len(x))
+    # Rounding alone can change a third of a quantized file's answers. Against its float32 copy, only training counts.
+    with Model(built.data, card) as model:
+        first = model.infer(examples.batch(np.arange(len(x))[-held_out:])[0], chunk=1)
+    y[-held_out:] = first - 0.5 if card.output.probabilities else first
 
     built, x_span = built.attach(x.tobytes())
     built, y_span = built.attach(y.tobytes())
-    held_out = round(_HELD_OUT * len(x))
     rehearsal = Rehearsal(x=x_span, y=y_span, dtype=x.dtype.name, training=len(x) - held_out, held_out=held_out)
     rehearsed = answers_of(replace(card.output, probabilities=False), y[: rehearsal.training])
     covered = len(np.unique(np.nonzero(rehearsed)[-1] if card.task is Task.MULTI_LABEL else rehearsed))
+    others = "" if covered == card.classes else " The model can still forget the others."
     return replace(built, card=replace(built.card, rehearsal=rehearsal)).with_notes(
         f"The trainable file holds {len(x)} of the examples ({format_size(x.nbytes + y.nbytes)}). Everyone who gets it "
         "can read them: devices and their applications, gateways, brokers and viewers.",
         f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered:,} of {card.classes:,} "
-        f"classes. The other {held_out} measure each version's agreement with the original.",
+        f"classes.{others} {held_out} more examples measure each version's agreement with the original.",
     )

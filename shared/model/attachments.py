@@ -80,7 +80,8 @@ class Rehearsal:
 
     Attributes:
         x: their inputs, in the shape of the model's only input.
-        y: the original's logits for them, as float32 in the shape of the only output.
+        y: the original's logits for them, as float32 in the shape of the only output. For those that are held
+            out, only the order and the signs count.
         dtype: that of ``x``: the input's own, or ``uint8`` for bytes that devices scale.
         training: how many of them train. These come first.
         held_out: how many only measure a version's agreement with the original.

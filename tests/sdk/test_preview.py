@@ -55,7 +55,7 @@ def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_
     monkeypatch.chdir(tmp_path)
     (tmp_path / "names.txt").write_text("\n".join(NAMES))
     words = [DIGITS_INT8 if each == "MODEL" else each for each in command.split()]
-    code, said = call(capsys, *words, cameras, "--label-file", "names.txt", "--input-range", "-1", "0.01")
+    code, said = call(capsys, *words, cameras, "--label-file", "names.txt", "--input-range", "0", "0.001")
     assert (code, "near chance" in said["detail"]) == (2, True)
     assert not (tmp_path / "fleet").exists()
 
@@ -64,3 +64,12 @@ def test_data_that_lacks_classes_gives_a_warning() -> None:
     x, y = digit_pictures(0, 80)
     with pytest.warns(UserWarning, match=r"lacks 2 of the model's classes \(eight = 8, nine = 9\).*--rehearse"):
         fleetfed.simulate(model(class_names=NAMES), [(x[y < 4], y[y < 4]), (x[y < 8], y[y < 8])], 1)
+
+
+def test_check_warns_of_two_swapped_classes_and_of_a_corrupt_picture(cameras, capsys) -> None:
+    (cameras / "camera-0/zero/bad.png").write_text("x")
+    names = [f"--class-name={each}" for each in ("one", "zero", *NAMES[2:])]
+    code, said = call(capsys, "model", "check", DIGITS_INT8, "--data", cameras, *names)
+    assert code == 0
+    assert "for each other (one = 0, zero = 1)" in said["warnings"][0]
+    assert "bad.png cannot be decoded" in said["warnings"][1]

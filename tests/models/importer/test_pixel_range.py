@@ -55,7 +55,7 @@ def test_pictures_get_the_range_that_the_file_gives(tmp_path, file, expected) ->
 def test_trained_file_without_a_clear_range_rejects_pictures_until_the_user_gives_one(tmp_path, file) -> None:
     with pytest.raises(DataError, match=r"--input-range .*`0 1`.*`-1 1`.*`0 255`.*ImageNet"):
         fed(tmp_path, classifier(**file))
-    assert fed(tmp_path, classifier(**file), input_range=(-1, 1)) == pytest.approx(PICTURE / 127.5 - 1, abs=1e-5)
+    assert fed(tmp_path, classifier(**file), input_range=(0, 1)) == pytest.approx(PICTURE / 255, abs=1e-5)
 
 
 def test_new_head_on_a_trained_base_still_needs_the_range(tmp_path) -> None:
@@ -74,5 +74,6 @@ def test_invalid_range_is_rejected(ends) -> None:
         imported(classifier(), input_range=ends)
 
 
-def test_range_that_the_quantization_clips_gets_a_note() -> None:
-    assert any("clips 50%" in note for note in imported(classifier(limits=(0, 1)), input_range=(-1, 1)).notes)
+def test_range_of_the_stored_integers_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="from 0 to 255, and cannot hold the range -128 to 127"):
+        imported(classifier(limits=(0, 255)), input_range=(-128, 127))
