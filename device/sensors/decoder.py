@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from fleetfed.device.sensors.buffer import Demand, Window
-from fleetfed.shared.data.readings import payloads
+from fleetfed.device.sensors.senders import Senders
+from fleetfed.shared.data.readings import payloads, selection
 from fleetfed.shared.data.readings.payloads import Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import Stretch
 from fleetfed.shared.data.retention import EARLIEST
@@ -32,12 +34,15 @@ class Decoder:
     Attributes:
         demands: what the models need of each channel.
         skipped: the skipped input so far.
+        senders: who has supplied each channel.
     """
 
     def __init__(self, config: SensorConfig) -> None:
         self._config = config
         self.demands = dict.fromkeys(config.channels, Demand())
         self.skipped = Skipped()
+        self.senders = {name: Senders() for name in config.channels}
+        self._fields = {source.field or name for name, source in config.channels.items()}
 
     def use(self, windows: Sequence[Window]) -> None:
         """Follow the channels of these models."""
@@ -57,15 +62,55 @@ class Decoder:
             except SkippedError as error:
                 self.skipped[name, error.cause] += 1
                 continue
-            for document in documents:
-                try:
-                    yield self._reading(machine, name, document, now)
-                except SkippedError as error:
+            candidates = list(self._candidates(machine, name, documents, now))
+            values = defaultdict(set)
+            for reading in candidates:
+                values[reading.machine, reading.time].add(reading.value)
+            senders = self.senders[name]
+            for reading in dict.fromkeys(candidates):
+                is_ambiguous = len(values[reading.machine, reading.time]) > 1 or senders.are_mixed(reading.machine, now)
+                if is_ambiguous or (source.time and senders.contradicts(reading.machine, reading.time, reading.value)):
+                    self.skipped[name, Cause.AMBIGUOUS] += 1
+                else:
+                    yield reading
+
+    def _candidates(self, machine: str, name: str, documents: list[Any], now: float) -> Iterator[Reading]:
+        """Yield the readings of the selected records. In a batch, only some records need to have the field."""
+        lacking = others = 0
+        for document in documents:
+            try:
+                selected = selection.select(document, self._config.channels[name].where, machine)
+                if selected is not None:
+                    yield self._reading(selected, name, document, now)
+                else:
+                    others += 1
+            except SkippedError as error:
+                if error.cause is Cause.NO_FIELD:
+                    lacking += 1
+                else:
                     self.skipped[name, error.cause] += 1
+        if lacking and lacking + others == len(documents):
+            self.skipped[name, Cause.NO_FIELD] += lacking
+
+    def _note_sender(self, machine: str, name: str, document: Any, field: str, now: float) -> None:
+        where = self._config.channels[name].where
+        sender = selection.sender_of(document, field)
+        unselected = {path: text for path, text in sender.items() if path not in where and path not in self._fields}
+        # A list of changed tags may hold only one, so its first message already needs a selector.
+        is_tag = isinstance(document, payloads.BatchRecord) and field.lower() in selection.VALUE_KEYS
+        if is_tag and unselected and not where:
+            self.senders[name].fields = sorted(unselected)
+            raise SkippedError(Cause.AMBIGUOUS)
+        self.senders[name].note(machine, unselected, now)
+        if is_tag and document.get("q") is False:
+            raise SkippedError(Cause.BAD_QUALITY)
 
     def _reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
         source, demand = self._config.channels[name], self.demands[name]
-        value = payloads.value_of(document, name, source)
+        # Without a `field`, the value is bare or has the channel's name.
+        field = source.field or (name if isinstance(document, dict) else "")
+        self._note_sender(machine, name, document, field, now)
+        value = payloads.number_of(payloads.pick(document, field), source.scale, source.offset)
         time = payloads.time_of(document, source.time) if source.time else now
         if not max(EARLIEST, now - self._config.keep_seconds) <= time <= now + AHEAD:
             raise SkippedError(Cause.BAD_TIME)
@@ -82,7 +127,9 @@ def decode_label(message: Message, now: float) -> Stretch | None:
     """
     if message.retain:
         raise SkippedError(Cause.RETAINED)
-    document = payloads.parse(message.payload)[0]
+    document, *others = payloads.parse(message.payload)
+    if others:
+        raise SkippedError(Cause.BAD_LABEL)
     if document == {"label": "forget"}:
         return None
     # A misspelled end would otherwise label everything up to now.

@@ -28,7 +28,9 @@ _REMEDIES: Final = {
     Cause.RETAINED: "A retained message has no age, so it counts only with `time`",
     Cause.BAD_TIME: "A time needs an offset, and both clocks must be right. Omit `time` to use the arrival",
     Cause.OUT_OF_RANGE: "Check the sensor, `scale` and `offset`",
-    Cause.BAD_MACHINE: "The topic's level at the + must be a printable name of 1 to 100 characters",
+    Cause.AMBIGUOUS: "Several tags, senders or values fit. Select one with `where`, or set `time` for a batch",
+    Cause.BAD_QUALITY: "The gateway marks the value as bad. Check its connection to the sensor",
+    Cause.BAD_MACHINE: "The text at the + must be a printable name of 1 to 100 characters",
 }
 
 

@@ -84,6 +84,10 @@ class DataConfig:
             raise ConfigError("`sensors` needs either sensors.broker for topics, or `path` for a log, but not both")
         if self.function or self.processing or self.scale or self.labels:
             raise ConfigError("`sensors` cannot be combined with `function`, `processing`, `scale` or `labels`")
+        for name, source in self.sensors.channels.items():
+            if source.topic and not self.listens:
+                remedy = f'Select its rows with where = {{ COLUMN = "{source.topic}" }}'
+                raise ConfigError(f"sensors.channels.{name} has a `topic`, but `path` is a log. {remedy}")
 
     @property
     def listens(self) -> bool:

@@ -14,6 +14,13 @@ from fleetfed.shared.schema import Length, Range
 MOST_MACHINES: Final = 32
 """The number of machines that one device serves."""
 _Text = Annotated[str, Length(0, 500)]
+ANY_VALUE: Final = "*"
+"""In ``where``, this declares that a field does not tell senders apart."""
+
+
+def has_wildcard(pattern: object) -> bool:
+    """Return whether a topic or a value of ``where`` has a level that is ``+``."""
+    return "+" in str(pattern).split("/")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,16 +57,21 @@ class ChannelSource:
     """Where one channel's readings come from.
 
     Attributes:
-        topic: The MQTT topic, or the sensor's name in a long table. One ``+`` stands for the name of a machine.
+        topic: The MQTT topic. One ``+`` stands for the name of a machine.
         field: The value's place in a message or a log's record, such as ``DS18B20.Temperature``.
-        time: The place of the reading's time. A message defaults to its arrival.
+        where: The fields that a record must have, such as ``{ name = "Flow" }``. The value ``+`` stands for the name
+            of a machine, and ``*`` for any value.
+        time: The place of the reading's time. A message defaults to its arrival. ``Date+Time`` joins a log's columns.
+        time_format: The format of a log's times or only of their dates, such as ``%d/%m/%Y``.
         unit: The unit after ``scale`` and ``offset``. It must be the model's.
         scale, offset: The conversion ``value * scale + offset``.
     """
 
     topic: _Text = ""
     field: _Text = ""
+    where: dict[str, str | int | bool] = dataclasses.field(default_factory=dict)
     time: _Text = ""
+    time_format: _Text = ""
     unit: _Text = ""
     scale: Annotated[float, Range(-1e15, 1e15)] = 1.0
     offset: Annotated[float, Range(-1e15, 1e15)] = 0.0
@@ -68,6 +80,13 @@ class ChannelSource:
         wildcards = self.topic.split("/").count("+")
         if "#" in self.topic or wildcards > 1 or wildcards != self.topic.count("+") or not self.topic.isprintable():
             raise ConfigError(f"topic {self.topic!r} is invalid. It may have one level that is +, and no #")
+        if wildcards + sum(str(each).count("+") for each in self.where.values() if has_wildcard(each)) > 1:
+            raise ConfigError("`topic` and `where` have more than one +. Keep the one that names the machine")
+
+    @property
+    def has_wildcard(self) -> bool:
+        """Whether the topic or a field names the machine."""
+        return any(map(has_wildcard, (self.topic, *self.where.values())))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,13 +116,15 @@ class SensorConfig:
         for name, source in self.channels.items():
             if self.broker is not None and not source.topic:
                 raise ConfigError(f"channels.{name} needs a `topic`")
-            if self.has_wildcard and "+" not in source.topic:
-                raise ConfigError(f"the topic of channels.{name} needs a +, because another channel's topic has one")
+            if self.broker is not None and source.time_format:
+                raise ConfigError(f"channels.{name}.time_format is only for logs. Messages need ISO 8601 or Unix time")
+            if self.has_wildcard and not source.has_wildcard:
+                raise ConfigError(f"channels.{name} needs a + in `topic` or `where`, because another channel has one")
 
     @property
     def has_wildcard(self) -> bool:
-        """Whether the topics name several machines. Otherwise, the only machine has the empty name."""
-        return any("+" in source.topic for source in self.channels.values())
+        """Whether the channels name several machines. Otherwise, the only machine has the empty name."""
+        return any(source.has_wildcard for source in self.channels.values())
 
     @property
     def keep_seconds(self) -> float:

@@ -191,7 +191,7 @@ def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, ca
         if all(name in each.silent for each in machines.values()):
             silent.append(name)
     if silent and config.path:
-        remedy = "Set `field` or `topic` in data.sensors.channels, or use the channels' names in the log"
+        remedy = "Set `field` or `where` in data.sensors.channels, or use the channels' names in the log"
         return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"
     if silent:
         return f"no reading of {', '.join(silent)} is stored yet. `fleetfed-device check` shows what arrives"

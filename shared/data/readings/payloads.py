@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
-
-from fleetfed.shared.data.sensor_config import ChannelSource
 
 LARGEST: Final = 64 << 10
 """The bytes of the largest payload."""
@@ -19,8 +18,11 @@ _LARGEST_VALUE: Final = 1e30
 _LONGEST_NAME: Final = 100
 _LATEST: Final = 1e11
 """A larger Unix time is in milliseconds, microseconds or nanoseconds."""
+_BATCHES: Final = ("metrics", "values", "Messages")
+"""The lists of records of Telegraf and Sparkplug, of Kepware, and of OPC UA."""
+_LARGEST_ENVELOPE: Final = 100
 _WORDS: Final = {"on": 1.0, "off": 0.0, "true": 1.0, "false": 0.0}
-_INFLUX_LINE: Final = re.compile(r'(?:\\.|[^ \\])++ ((?:"(?:\\.|[^"\\])*+"|\\.|[^ "\\])++)(?: (\d{1,19}))?')
+_INFLUX_LINE: Final = re.compile(r'((?:\\.|[^ \\])++) ((?:"(?:\\.|[^"\\])*+"|\\.|[^ "\\])++)(?: (\d{1,19}))?')
 _INFLUX_FIELD: Final = re.compile(r'(?:"(?:\\.|[^"\\])*+"|\\.|[^,"\\])++')
 
 
@@ -34,6 +36,8 @@ class Cause(StrEnum):
     RETAINED = "retained"
     BAD_TIME = "bad_time"
     OUT_OF_RANGE = "out_of_range"
+    AMBIGUOUS = "ambiguous"
+    BAD_QUALITY = "bad_quality"
     BAD_MACHINE = "bad_machine"
     TOO_MANY_MACHINES = "too_many_machines"
     BAD_LABEL = "bad_label"
@@ -75,7 +79,7 @@ def machine_of(pattern: str, topic: str) -> str | None:
 
 
 def parse(payload: bytes) -> list[Any]:
-    """Return the documents in a payload: JSON, a bare value, or Telegraf's batches and line protocol."""
+    """Return the records in a payload: JSON, a batch in JSON, a bare value, or InfluxDB's line protocol."""
     if len(payload) > LARGEST:
         raise SkippedError(Cause.TOO_LARGE)
     text = payload.decode(errors="replace").strip("\ufeff\0 \t\r\n")
@@ -87,11 +91,29 @@ def parse(payload: bytes) -> list[Any]:
         if "=" not in text:
             return [text]
         return [_parse_influx(line) for line in _limited(text.splitlines())]
-    if isinstance(document, dict):
-        batch = document.get("metrics")
-        if isinstance(batch, list) and batch:
-            return _limited(batch)
-    return [document]
+    records = []
+    for message in document if _is_batch(document) else [document]:
+        records += _unpack(message)
+        _limited(records)
+    return records
+
+
+class BatchRecord(dict[str, Any]):
+    """An entry of a message's list of records. It inherits the fields around the list, such as a time."""
+
+
+def _is_batch(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
+
+
+def _unpack(message: Any) -> list[Any]:
+    for key in _BATCHES:
+        if isinstance(message, dict) and _is_batch(message.get(key)):
+            batch = _limited(message.pop(key))
+            if len(message) > _LARGEST_ENVELOPE:
+                raise SkippedError(Cause.TOO_LARGE)
+            return [BatchRecord(message | record) for record in batch]
+    return [message]
 
 
 def _limited(batch: list[Any]) -> list[Any]:
@@ -106,35 +128,50 @@ def _parse_influx(line: str) -> dict[str, Any]:
     if found is None:
         raise SkippedError(Cause.NOT_JSON)
     fields = {}
-    for pair in _INFLUX_FIELD.findall(found[1]):
+    for pair in _INFLUX_FIELD.findall(found[2]):
         name, _, value = pair.partition("=")
         fields[name.replace("\\", "")] = value.rstrip("iu").strip('"')
-    return {"fields": fields, "timestamp": found[2]}
+    measurement, *pairs = (part.replace("\\", "") for part in re.split(r"(?<!\\),", found[1]))
+    tags = dict(pair.partition("=")[::2] for pair in pairs)
+    return {"name": measurement, "tags": tags, "fields": fields, "timestamp": found[3]}
 
 
 def pick(document: Any, path: str) -> Any:
     """Return the part of a document at a path of keys and list indices, such as ``ENERGY.Power.0``."""
     while path:
-        if isinstance(document, dict) and path in document:
-            return document[path]
-        if isinstance(document, str):
-            raise SkippedError(Cause.NOT_JSON)
-        key, _, path = path.partition(".")
-        try:
-            document = document[int(key)] if isinstance(document, list) else document[key]
-        except (LookupError, TypeError, ValueError):
-            raise SkippedError(Cause.NO_FIELD) from None
+        document, path = _descend(document, path)
     return document
 
 
-def value_of(document: Any, name: str, source: ChannelSource) -> float:
-    """Return a channel's value in its unit. Without a ``field``, the value is bare or has the channel's name."""
-    default = name if isinstance(document, dict) else ""
-    found = pick(document, source.field or default)
+def walk(document: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield the objects and lists that a path leads through, each with the part of the path before it."""
+    rest = path
+    while rest:
+        yield path.removesuffix(rest), document
+        document, rest = _descend(document, rest)
+
+
+def _descend(document: Any, path: str) -> tuple[Any, str]:
+    """Follow the first key of a path, and return the rest too. A key may contain dots, and the longest one wins."""
+    if isinstance(document, dict):
+        key = path
+        while key:
+            if key in document:
+                return document[key], path[len(key) + 1 :]
+            key = key.rpartition(".")[0]
+    elif isinstance(document, list):
+        index, _, rest = path.partition(".")
+        with suppress(IndexError, ValueError):
+            return document[int(index)], rest
+    raise SkippedError(Cause.NOT_JSON if isinstance(document, str) else Cause.NO_FIELD)
+
+
+def number_of(found: Any, scale: float = 1.0, offset: float = 0.0) -> float:
+    """Return ``value * scale + offset`` for a number, its text, or the state of a switch."""
     if isinstance(found, str):
         found = _WORDS.get(found.strip().lower(), found)
     try:
-        value = float(found) * source.scale + source.offset
+        value = float(found) * scale + offset
     except (TypeError, ValueError, OverflowError):
         raise SkippedError(Cause.NOT_A_NUMBER) from None
     if not abs(value) < _LARGEST_VALUE:
@@ -159,8 +196,9 @@ def time_of(document: Any, path: str, *, assume_utc: bool = False) -> float:
 
 
 def _parse_time(text: str, assume_utc: bool) -> float:
-    with suppress(ValueError):
-        return float(text)
+    if ":" not in text:
+        with suppress(ValueError):
+            return float(text)
     moment = datetime.fromisoformat(text.strip())
     if moment.tzinfo is None and not assume_utc:
         raise ValueError
@@ -179,4 +217,4 @@ def label_of(value: Any) -> str:
     text = str(value).strip()
     if len(text) > _LONGEST_NAME or not text.isprintable():
         raise SkippedError(Cause.BAD_LABEL)
-    return re.sub(r"^(\d+)\.0+$", r"\1", text)
+    return re.sub(r"^(\d+)[.,]0+$", r"\1", text)

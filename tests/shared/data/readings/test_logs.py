@@ -20,7 +20,7 @@ from fleetfed.shared.errors import DataError
 
 VALUES = rows(40)
 NESTED = {"flow": {"field": "fields.f"}, "current": {"field": "fields.mA", "scale": 0.001}}
-ENTITIES = {"flow": {"topic": "sensor.f"}, "current": {"topic": "sensor.c"}}
+ENTITIES = {"flow": {"where": {"entity_id": "sensor.f"}}, "current": {"where": {"entity_id": "sensor.c"}}}
 FORMS: dict[str, tuple[str, Any, Any]] = {
     "wide.csv": ("Timestamp,current,note,flow", lambda t, a, b: f"{1000 * t},{b},text,{a}", None),
     "excel.csv": ("datetime;flow;current", lambda t, a, b: f"{iso(t)[:19]};{a};{b}".replace(".", ","), None),
@@ -60,7 +60,7 @@ def test_bad_lines_are_counted_only_on_the_device(tmp_path: Path) -> None:
 def test_a_wildcard_gives_each_machine_of_a_log_its_own_statistics(tmp_path: Path) -> None:
     lines = [f"p{size},{START + n},{a},{b}\n" for size in (20, 200) for n, (a, b) in enumerate(rows(200, size))]
     (tmp_path / "log.csv").write_text("sensor,time,flow,current\n" + "".join(lines))
-    found = load(tmp_path / "log.csv", {"flow": {"topic": "+"}, "current": {"topic": "+"}})
+    found = load(tmp_path / "log.csv", {"flow": {"where": {"sensor": "+"}}, "current": {"where": {"sensor": "+"}}})
     small, large = np.split(found.batch(np.arange(len(found)))[0], 2)
     np.testing.assert_allclose(small, large, atol=1e-3)
     assert small.std() == pytest.approx(1, abs=0.05)

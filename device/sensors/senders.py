@@ -1,0 +1,57 @@
+"""Notice when several tags or senders supply one channel of one machine."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.shared.data.sensor_config import MOST_MACHINES
+
+_SETTLE_SECONDS: Final = 3600.0
+"""A sender that is alone for this long has replaced the other."""
+_MOST_REMEMBERED: Final = 4 * MOST_MACHINES
+_MOST_FIELDS: Final = 32
+
+
+@dataclass(slots=True)
+class _Latest:
+    names: dict[int, int]
+    """The hashes of paths and values, so that long names take no memory."""
+    changed_at: float = -math.inf
+    time: float = -math.inf
+    value: float = 0.0
+
+
+class Senders:
+    """The latest sender of one channel, for each machine. All times are Unix seconds.
+
+    Attributes:
+        fields: the fields that last made a record ambiguous.
+    """
+
+    def __init__(self) -> None:
+        self.fields: list[str] = []
+        self._latest: dict[str, _Latest] = {}
+
+    def note(self, machine: str, sender: dict[str, str], now: float) -> None:
+        """Remember the fields that name a record's sender."""
+        latest = self._latest.pop(machine, None) or _Latest({})
+        self._latest[machine] = latest
+        if len(self._latest) > _MOST_REMEMBERED:
+            del self._latest[next(iter(self._latest))]
+        if changed := [path for path, text in sender.items() if latest.names.get(hash(path)) not in (None, hash(text))]:
+            self.fields, latest.changed_at = changed, now
+        if sender:
+            latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MOST_FIELDS]}
+
+    def are_mixed(self, machine: str, now: float) -> bool:
+        """Return whether the sender has changed recently."""
+        return machine in self._latest and abs(now - self._latest[machine].changed_at) < _SETTLE_SECONDS
+
+    def contradicts(self, machine: str, time: float, value: float) -> bool:
+        """Remember a reading, and return whether the previous one had another value for the same time."""
+        latest = self._latest.get(machine, _Latest({}))
+        if time != latest.time:
+            latest.time, latest.value = time, value
+        return value != latest.value

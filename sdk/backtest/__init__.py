@@ -1,0 +1,1 @@
+"""Replay old logs through a detector."""

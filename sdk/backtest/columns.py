@@ -1,0 +1,202 @@
+"""Choose the time, machine, label and channels among the columns of exports, or ask for them."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from fleetfed.shared.data.readings import log_times
+from fleetfed.shared.data.readings.layout import LABEL_KEYS, TIME_KEYS, Layout, channel_name, matching, split_unit
+from fleetfed.shared.data.readings.log_records import UNNAMED
+from fleetfed.shared.data.readings.selection import MACHINE_KEYS, TAG_KEYS, key_of
+from fleetfed.shared.data.sensor_config import ChannelSource
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import ConfigError
+
+_LABEL_WORDS: Final = frozenset({"label", "anomaly", "fault", "failure", "changepoint"})
+_NOT_MEASURED: Final = frozenset({*TIME_KEYS, "id", "index", "millitm", "unnamed0", key_of(UNNAMED)})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hints:
+    """The user's answers. An empty value is decided from the files.
+
+    Attributes:
+        time_column: the column of the time, or ``Date+Time`` for two.
+        time_format: a format of `strptime`, for the whole time or only the date.
+        machine_column: the column that names the machine.
+        label_column: the column that marks faults.
+        period: the seconds between the model's rows.
+        channels: the columns or tags to keep, even if they are constant.
+        files: ``machines`` if each file is a machine, or ``parts`` if all belong to one.
+    """
+
+    time_column: str = ""
+    time_format: str = ""
+    machine_column: str = ""
+    label_column: str = ""
+    period: float = 0
+    channels: Sequence[str] = ()
+    files: str = ""
+
+
+def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> list[ChannelSource]:
+    """Return each file's ``time`` and ``time_format``. One file's dates may settle the format of all.
+
+    Raises:
+        ConfigError: a file has no time column, or the order of day and month is unknown.
+    """
+    columns = {layout: _time_column(layout, hints.time_column) for layout in layouts}
+    notes.append(f"The time is in {first_names(sorted(set(columns.values())))}. Without an offset, it counts as UTC.")
+    formats = dict.fromkeys(layouts, hints.time_format)
+    unclear = [layout for layout in layouts if not hints.time_format and layout.unclear_date(columns[layout])]
+    if unclear:
+        proven = {each for layout in unclear for each in layout.date_formats(columns[layout])}
+        if len(proven) != 1:
+            example = unclear[0].unclear_date(columns[unclear[0]])
+            problem = f"{unclear[0].path}: dates such as {example!r} may begin with the day or the month"
+            raise ConfigError(f"{problem}. Pass --time-format {log_times.format_choices(example)}")
+        formats |= dict.fromkeys(unclear, min(proven))
+        notes.append(f"Dates have the format {min(proven)}, because some days are after the 12th.")
+    for layout, column in columns.items():
+        cells = layout.columns.get(column.partition("+")[0], [])
+        if not hints.time_format and any(re.match(r"\d\d?\.\d\d?\.", str(cell)) for cell in cells):
+            notes.append("Dotted dates begin with the day.")
+    return [ChannelSource(time=columns[layout], time_format=formats[layout]) for layout in layouts]
+
+
+def _time_column(layout: Layout, given: str) -> str:
+    if given:
+        parts = [given] if given in layout.columns else given.split("+")
+        column = "+".join(named_column(layout, part, "--time-column") for part in parts)
+        return layout.time if column in layout.time.split("+") else column
+    if not layout.time:
+        problem = f"{layout.path}: no column holds times (found {first_names(list(layout.columns))})"
+        raise ConfigError(f"{problem}. Pass --time-column, and --time-format for an unusual format")
+    return layout.time
+
+
+def named_column(layout: Layout, name: str, option: str) -> str:
+    """Return the column that an option names, or raise `ConfigError`."""
+    found = matching(name, layout.columns)
+    if len(found) != 1:
+        problem = f"{layout.path} has no single column {name!r} (found {first_names(found or list(layout.columns))})"
+        raise ConfigError(f"{problem}. Correct {option}")
+    return found[0]
+
+
+def choose_labels(layouts: Sequence[Layout], given: str, notes: list[str]) -> list[str]:
+    """Return each file's label column, or an empty string.
+
+    Raises:
+        ConfigError: no file has the given column.
+    """
+    labels = [layout.find([key_of(split_unit(given)[0])] if given else LABEL_KEYS) for layout in layouts]
+    if given and not any(labels):
+        named_column(layouts[0], given, "--label-column")
+    if any(labels):
+        notes.append(f"The labels are in {first_names(sorted(set(labels) - {''}))}. --label-column changes that.")
+    return labels
+
+
+def find_sources(
+    layout: Layout, time: ChannelSource, label: str, hints: Hints, notes: list[str]
+) -> dict[str, ChannelSource]:
+    """Return the source of everything that a file measures, by its column or tag.
+
+    Raises:
+        ConfigError: the given machine column does not exist.
+    """
+    machine = hints.machine_column and named_column(layout, hints.machine_column, "--machine-column")
+    senders = [each for each in dict.fromkeys([*layout.senders, machine]) if each and each != label]
+    combinations = layout.combinations(senders)
+    tag = "" if layout.tag == machine else layout.tag
+    machine = machine or _machine_column(layout, [each for each in senders if each != tag], combinations)
+    if machine:
+        notes.append(f"The column {machine!r} names the machine. --machine-column changes that.")
+    if tag:
+        notes.append(f"Each row is one reading. {tag!r} names its channel, and {layout.value!r} is its value.")
+    selectors = [tag] if tag else []
+    for column in senders:
+        if _varies(column, [machine, *selectors], combinations):
+            selectors.append(column)
+    taken = {*senders, label, time.time, *time.time.split("+")}
+    fields = [layout.value] if layout.value else _measured(layout, taken, hints, notes)
+    sources = {}
+    for combination in combinations:
+        where: dict[str, str | int | bool] = {each: combination[each] for each in selectors if combination[each]}
+        names = [combination[each] for each in reversed(selectors) if combination[each]]
+        if machine:
+            where[machine] = "+"
+        for field in fields:
+            heading = " ".join(names if tag else [*names, field])
+            if _is_label(heading) and heading not in hints.channels:
+                notes.append(f"{heading!r} looks like a label, and is not a channel.")
+            # WinCC marks restarts with tags such as $RT_OFF$.
+            elif channel_name(heading) and not heading.startswith("$RT_"):
+                sources[heading] = replace(time, field=field, where=where)
+    return sources
+
+
+def _measured(layout: Layout, taken: set[str], hints: Hints, notes: list[str]) -> list[str]:
+    others = [column for column in layout.columns if column not in taken]
+    wanted = {column for name in hints.channels for column in matching(name, others)}
+    unused = [each for each in others if each not in wanted and (layout.is_text(each) or key_of(each) in _NOT_MEASURED)]
+    if unused:
+        notes.append(f"Not used, because they hold text, times or row numbers: {first_names(unused)}.")
+    return [column for column in others if column not in unused]
+
+
+def _is_label(heading: str) -> bool:
+    words = channel_name(heading).casefold().split("_")
+    return key_of(heading) in LABEL_KEYS or not _LABEL_WORDS.isdisjoint(words)
+
+
+def _varies(column: str, fixed: list[str], combinations: list[dict[str, str]]) -> bool:
+    """Return whether a column has several values in records that agree in the fixed columns."""
+    values = defaultdict(set)
+    for each in combinations:
+        values[tuple(each.get(name) for name in fixed)].add(each[column])
+    return any(len(found) > 1 for found in values.values())
+
+
+def _machine_column(layout: Layout, senders: list[str], combinations: list[dict[str, str]]) -> str:
+    # Columns that say what was measured only name a machine if they stand beside several quantities.
+    excluded = TAG_KEYS if layout.tag else ("measurement",)
+    candidates = [each for each in senders if key_of(each) not in excluded or key_of(each).startswith("sensor")]
+    varying = [column for column in candidates if _varies(column, [layout.tag], combinations)]
+    if varying:
+        return layout.find(MACHINE_KEYS, varying) or varying[0]
+    constant = [column for column in candidates if not _varies(column, [], combinations)]
+    return layout.find([key for key in MACHINE_KEYS if key not in ("model", "host", "hostname")], constant)
+
+
+def name_channels(headings: Sequence[str]) -> dict[str, str]:
+    """Return a unique channel name for each column or tag. It has the unit only if that tells two apart."""
+    short = {heading: channel_name(split_unit(heading)[0]) for heading in headings}
+    counts = Counter(short.values())
+    names: dict[str, str] = {}
+    for heading, name in short.items():
+        stem = name = name if counts[name] == 1 else channel_name(heading)
+        number = 1
+        while name in names.values():
+            number += 1
+            name = channel_name(f"{stem}_{number}")
+        names[heading] = name
+    return names
+
+
+def find_heading(name: str, names: dict[str, str], remedy: str) -> str:
+    """Return the column or tag that the user means, given the result of `name_channels`.
+
+    Raises:
+        ConfigError: none or several fit.
+    """
+    found = [heading for heading, each in names.items() if each == name] or matching(name, names)
+    if len(found) != 1:
+        shown = first_names(found or list(names))
+        raise ConfigError(f"the logs have no single column or tag for the channel {name!r} (found {shown}). {remedy}")
+    return found[0]

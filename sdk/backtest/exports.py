@@ -1,0 +1,301 @@
+"""Read exports as they are with the device's reader, and report every assumption."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed.sdk.backtest import columns
+from fleetfed.sdk.backtest.columns import Hints
+from fleetfed.sdk.backtest.grouping import Part, group_parts
+from fleetfed.sdk.backtest.proposal import propose
+from fleetfed.shared import toml_text
+from fleetfed.shared.data import files
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.layout import Layout, split_unit
+from fleetfed.shared.data.readings.log_reader import LogReader, unambiguous
+from fleetfed.shared.data.readings.log_records import read_records
+from fleetfed.shared.data.readings.logs import complete_sources
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, Skipped
+from fleetfed.shared.data.readings.recording import Recording, Stretch
+from fleetfed.shared.data.sensor_config import ChannelSource
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import ConfigError, DataError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.series import Series
+
+__all__ = ["Exports", "Hints", "read_exports"]
+
+_SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
+_HEALTHY: Final = frozenset({"no", "none", "ok", "good", "healthy", "off"})
+_PROGRESS_RECORDS: Final = 5000
+
+
+@dataclass
+class Exports:
+    """The content of some logs.
+
+    Attributes:
+        machines: the recording of each machine, by a name that is not empty. Each has all channels, in order of time.
+        description: a detector's description as TOML, or an empty string if a series was given.
+        settings: the ``[data]`` table with which a device reads the first file, as TOML. It is empty if that file
+            lacks a channel.
+        assumptions: sentences for the user, which include the counts of skipped input.
+    """
+
+    machines: dict[str, Recording]
+    description: str
+    settings: str
+    assumptions: list[str]
+
+
+@dataclass
+class _Log:
+    layout: Layout
+    label: str
+    sources: dict[str, ChannelSource]
+
+
+def read_exports(
+    paths: Sequence[Path],
+    hints: Hints,
+    *,
+    series: Series | None = None,
+    config: DataConfig | None = None,
+    progress: Callable[[float], object] = lambda _: None,
+) -> Exports:
+    """Read all readings and labels, without a device's limits on memory and machines.
+
+    Args:
+        paths: files, or directories that are searched for logs.
+        hints: the user's answers.
+        series: the channels to read. Without it, a description is proposed.
+        config: a device's settings. They apply if they are for a log.
+        progress: called with the fraction that has been read, from 0 to 1.
+
+    Raises:
+        ConfigError: a file is unusable, or a guess could be wrong. The message names the option that settles it.
+    """
+    _check_hints(hints, series)
+    notes: list[str] = []
+    skipped = Skipped()
+    try:
+        logs, units = _plan(_open(paths, notes), hints, series, config or DataConfig(), notes)
+        parts = _read(logs, series, units, skipped, progress)
+    except DataError as error:
+        raise ConfigError(str(error)) from error
+    groups = group_parts(parts, hints.files, notes) if parts else {}
+    joined = {name: readings for name, group in sorted(groups.items()) if (readings := _join(group, skipped))}
+    _check_readings(joined, logs[0].layout, skipped)
+    if series is None:
+        description, period, channels = propose(list(joined.values()), units, hints, notes)
+    else:
+        description, period, channels = "", series.period, series.names
+    machines = {}
+    incomplete = []
+    for name, readings in joined.items():
+        if missing := [channel for channel in channels if channel not in readings]:
+            incomplete.append(f"{name!r} has no valid reading of {first_names(missing)}")
+        else:
+            machines[name] = Recording({each: readings[each] for each in channels}, _labels(groups[name], period))
+    counts = _describe_skipped(skipped, channels)
+    if not machines:
+        raise ConfigError(" ".join([f"{incomplete[0]}.", *counts, "Choose other channels, or pass --files parts"]))
+    notes += [f"{each}, and is left out." for each in incomplete]
+    read = {part.path for part in parts}
+    notes += [f"{log.layout.path} has no usable reading." for log in logs if log.layout.path not in read]
+    return Exports(machines, description, _settings(logs[0], channels), list(dict.fromkeys(notes + counts)))
+
+
+def _check_hints(hints: Hints, series: Series | None) -> None:
+    if hints.files not in ("", "machines", "parts"):
+        raise ConfigError(f"--files must be machines or parts, but is {hints.files!r}")
+    if hints.period and not 0.01 <= hints.period <= 86_400:
+        raise ConfigError(f"--period must be 0.01 to 86400 seconds, but is {hints.period:g}")
+    if series is not None and (hints.channels or hints.period not in (0, series.period)):
+        raise ConfigError("the description sets the channels and the period. Edit it, and omit --channel and --period")
+
+
+def _open(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
+    found = []
+    passed = []
+    for path in paths:
+        if not path.exists():
+            raise ConfigError(f"{path}: no such file or directory")
+        if not path.is_dir():
+            found.append(path)
+        for file in sorted(filter(Path.is_file, path.rglob("*"))):
+            if any(name.startswith(".") for name in file.relative_to(path).parts):
+                continue
+            is_table = not _SUFFIXES.isdisjoint(map(str.lower, file.suffixes))
+            if is_table and file.stat().st_size and file.stem.upper() not in ("README", "LICENSE"):
+                found.append(file)
+            else:
+                passed.append(file.name)
+    layouts = [Layout(path) for path in dict.fromkeys(each.parent.resolve() / each.name for each in found)]
+    passed += [layout.path.name for layout in layouts if not layout.columns]
+    if passed:
+        notes.append(f"Not read, because they are empty or not tables: {first_names(passed)}.")
+    layouts = [layout for layout in layouts if layout.columns]
+    if not layouts:
+        raise ConfigError(f"{', '.join(map(str, paths))}: found no rows. Pass CSV files with a header, or JSON Lines")
+    if any(layout.thousands == "." for layout in layouts):
+        notes.append("Numbers have decimal commas.")
+    return layouts
+
+
+def _plan(
+    layouts: list[Layout], hints: Hints, series: Series | None, config: DataConfig, notes: list[str]
+) -> tuple[list[_Log], dict[str, str]]:
+    """Return how to read each file, and the unit of each channel."""
+    given = _given_sources(config, series, notes)
+    for source in given.values():
+        machine = next((column for column, value in source.where.items() if value == "+"), "")
+        hints = replace(
+            hints,
+            time_column=hints.time_column or source.time,
+            time_format=hints.time_format or source.time_format,
+            machine_column=hints.machine_column or machine,
+        )
+    own_label = "" if config.label == DataConfig().label else config.label_columns[0]
+    times = columns.choose_times(layouts, hints, notes)
+    labels = columns.choose_labels(layouts, hints.label_column or own_label, notes)
+    if series is not None:
+        hints = replace(hints, channels=series.names)
+    needs_search = not given or any(name not in given for name in hints.channels)
+    logs = []
+    for layout, time, label in zip(layouts, times, labels, strict=True):
+        logs.append(
+            _Log(layout, label, columns.find_sources(layout, time, label, hints, notes) if needs_search else {})
+        )
+    names = columns.name_channels([heading for log in logs for heading in log.sources])
+    if series is not None:
+        remedy = "Correct the description, or set `field` or `where` in the device's settings"
+        names = {columns.find_heading(name, names, remedy): name for name in series.names if name not in given}
+    elif hints.channels:
+        wanted = [
+            columns.find_heading(each, names, "Correct --channel") for each in hints.channels if each not in given
+        ]
+        names = {heading: names[heading] for heading in wanted}
+    given = {name: source for name, source in given.items() if not hints.channels or name in hints.channels}
+    for log, time in zip(logs, times, strict=True):
+        log.sources = {names[heading]: source for heading, source in log.sources.items() if heading in names}
+        own = {name: _with_hints(source, time, hints, log.layout) for name, source in given.items()}
+        log.sources |= complete_sources(own, log.layout)
+    units = {name: split_unit(heading)[1] for heading, name in names.items()}
+    return logs, units | {name: source.unit for name, source in given.items()}
+
+
+def _given_sources(config: DataConfig, series: Series | None, notes: list[str]) -> dict[str, ChannelSource]:
+    if config.sensors is None:
+        return {}
+    if config.listens:
+        notes.append("The device's channels describe messages, so their `field`, `scale` and `offset` are not applied.")
+        return {}
+    if series is not None and (problem := config.sensors.find_mismatch(series.units)):
+        raise ConfigError(problem)
+    return config.sensors.channels
+
+
+def _with_hints(source: ChannelSource, time: ChannelSource, hints: Hints, layout: Layout) -> ChannelSource:
+    where = dict(source.where)
+    if hints.machine_column and not source.has_wildcard:
+        where.setdefault(columns.named_column(layout, hints.machine_column, "--machine-column"), "+")
+    return replace(
+        source, where=where, time=source.time or time.time, time_format=source.time_format or time.time_format
+    )
+
+
+def _read(
+    logs: list[_Log],
+    series: Series | None,
+    units: dict[str, str],
+    skipped: Skipped,
+    progress: Callable[[float], object],
+) -> list[Part]:
+    """Read all files, and add the units in their cells to ``units``."""
+    parts = []
+    channels = series.channels if series else ()
+    cell_units: dict[str, str] = {}
+    for done, log in enumerate(logs):
+        path = log.layout.path
+        with files.data_errors(path):
+            lines = files.count_lines(path)
+        reader = LogReader(
+            log.layout, log.sources, skipped, channels=channels, label=log.label, most_bytes=None, units=cell_units
+        )
+        for number, record in enumerate(read_records(path, skipped, may_grow=False)):
+            reader.add(record)
+            if number % _PROGRESS_RECORDS == 0:
+                progress((done + min(number / lines, 1)) / len(logs))
+        parts += [Part(path, machine, readings, reader) for machine, readings in reader.readings().items()]
+    units |= cell_units
+    progress(1.0)
+    return parts
+
+
+def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
+    if len(parts) == 1:
+        return parts[0].readings
+    joined = {}
+    for name in dict.fromkeys(name for part in parts for name in part.readings):
+        readings = np.concatenate([part.readings[name] for part in parts if name in part.readings])
+        if len(readings := unambiguous(readings, name, skipped)):
+            joined[name] = readings
+    return joined
+
+
+def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
+    """Ask if most of a channel's readings are lost. An hour that daylight saving time repeats is far less."""
+    for (name, cause), count in skipped.items():
+        if count <= sum(len(readings.get(name, ())) for readings in machines.values()):
+            continue
+        if cause is Cause.AMBIGUOUS:
+            problem = f"{count} readings of {name} are ambiguous: they differ at one time, or in their sender or unit"
+            found = first_names(list(layout.columns))
+            raise ConfigError(f"{problem}. Pass --machine-column, --files machines or --time-column (found {found})")
+        if cause is Cause.BAD_TIME and (not machines or any(name in each for each in machines.values())):
+            remedy = 'Pass --time-column, or a --time-format such as "%d/%m/%Y %H:%M"'
+            raise ConfigError(f"the times of {count} readings of {name} cannot be read. {remedy}")
+    if not machines:
+        problem = f"{layout.path} has no valid reading (found {first_names(list(layout.columns))})."
+        counts = _describe_skipped(skipped, [name for name, _ in skipped])
+        raise ConfigError(" ".join([problem, *counts, "Check the channels and their ranges"]))
+
+
+def _labels(parts: list[Part], period: float) -> list[Stretch]:
+    """Return a machine's labels in order. A fault that spans two files is one stretch."""
+    merged: list[Stretch] = []
+    for stretch in sorted(each for part in parts for each in part.reader.stretches(part.machine, period)):
+        if stretch.label.lower() in _HEALTHY:
+            stretch = stretch._replace(label="normal")
+        if merged and merged[-1].label == stretch.label and stretch.since <= merged[-1].before + period:
+            merged[-1] = merged[-1]._replace(before=max(stretch.before, merged[-1].before))
+        else:
+            merged.append(stretch)
+    return merged
+
+
+def _describe_skipped(skipped: Skipped, channels: Sequence[str]) -> list[str]:
+    counts: dict[Cause, list[str]] = {}
+    for (name, cause), count in sorted(skipped.items()):
+        if name in (*channels, ANY_CHANNEL, LABELS):
+            counts.setdefault(cause, []).append(f"{count}" if name == ANY_CHANNEL else f"{count} of {name}")
+    return [f"Skipped as {cause}: {', '.join(each)}." for cause, each in counts.items()]
+
+
+def _settings(log: _Log, channels: Sequence[str]) -> str:
+    if not log.sources.keys() >= set(channels):
+        return ""
+    defaults = asdict(ChannelSource())
+    tables = {}
+    for name in channels:
+        tables[name] = {key: value for key, value in asdict(log.sources[name]).items() if value != defaults[key]}
+    data: dict[str, Any] = {"path": str(log.layout.path)}
+    if log.label:
+        data["label"] = log.label
+    return toml_text.dumps({"data": data | {"sensors": {"channels": tables}}})

@@ -1,0 +1,80 @@
+"""Decide which files belong to which machine."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fleetfed.shared.data.readings.log_reader import LogReader
+from fleetfed.shared.model.arrays import Array
+
+
+@dataclass(frozen=True, eq=False)
+class Part:
+    """What one file holds about one machine.
+
+    Attributes:
+        path: the file, as an absolute path.
+        machine: the name in its machine column, or an empty string.
+        readings: an array of `READING` for each channel, in order of time and not empty.
+        reader: has the labels.
+    """
+
+    path: Path
+    machine: str
+    readings: dict[str, Array]
+    reader: LogReader
+
+
+def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str, list[Part]]:
+    """Return the parts of each machine, by a name that is not empty. ``files`` is as in `Hints`."""
+    paths = {part.path for part in parts}
+    if len(paths) == 1:
+        return {part.machine or part.path.stem: [part] for part in parts}
+    root = Path(os.path.commonpath(list(paths)))
+    groups: dict[str, list[Part]] = {}
+    for part in parts:
+        directory = "" if files else _directory_name(part.path.parent, root)
+        groups.setdefault(part.machine or directory or root.name or "machine", []).append(part)
+    if not files:
+        pairs = (pair for group in groups.values() for pair in itertools.combinations(group, 2))
+        if any(_compete(*pair) for pair in pairs):
+            files = "machines"
+            notes.append("Each file is a machine, because their times overlap. --files parts joins them.")
+        elif len(groups) == 1:
+            notes.append(f"The {len(paths)} files are parts of one machine's log. --files machines separates them.")
+        elif not all(part.machine for part in parts):
+            notes.append("Each directory is a machine. --files changes that.")
+    if files != "machines":
+        return groups
+    has_unique_stems = len({path.with_suffix("") for path in paths}) == len(paths)
+    groups = {}
+    for part in parts:
+        path = part.path.with_suffix("") if has_unique_stems else part.path
+        groups[f"{path.relative_to(root).as_posix()} {part.machine}".strip()] = [part]
+    return groups
+
+
+def _directory_name(directory: Path, root: Path) -> str:
+    """Return the path below the root without years, and without the months and days below them."""
+    dates = re.compile(r"/(19|20)\d\d([-_/]?\d\d?){0,2}(?=/|$)")
+    return dates.sub("", directory.as_posix()).removeprefix(dates.sub("", root.as_posix())).strip("/")
+
+
+def _compete(first: Part, second: Part) -> bool:
+    """Return whether two parts give a channel different readings for over a tenth of the shorter one's time."""
+    for name in first.readings.keys() & second.readings.keys():
+        ours, theirs = first.readings[name], second.readings[name]
+        starts, ends = np.array([ours["time"][[0, -1]], theirs["time"][[0, -1]]]).T
+        if min(ends) - max(starts) <= min(ends - starts) / 10:
+            continue
+        _, here, there = np.intersect1d(ours["time"], theirs["time"], assume_unique=True, return_indices=True)
+        if not len(here) or np.mean(ours["value"][here] != theirs["value"][there]) > 0.1:
+            return True
+    return False

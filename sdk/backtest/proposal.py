@@ -1,0 +1,117 @@
+"""Propose a detector's description from the beginning of each machine's readings."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fleetfed.sdk.backtest.columns import Hints
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.series import MOST_CHANNELS, MOST_ROWS
+
+_WEEK: Final = 7 * 86_400
+_PERIODS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 86_400)
+_GAP_STEPS: Final = 5
+_WIDEST: Final = 1e15
+_FEWEST_RISES: Final = 3
+_RISES_PER_RESET: Final = 50
+
+
+class Proposal(NamedTuple):
+    """A description as TOML, with its period in seconds and the channels that are not comments."""
+
+    text: str
+    period: float
+    channels: list[str]
+
+
+def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hints: Hints, notes: list[str]) -> Proposal:
+    """Describe the channels in ``units``. Each machine has a sorted array of `READING` for some of them.
+
+    Raises:
+        ConfigError: no channel is usable, there are too many, or the period is unknown.
+    """
+    beginnings = [_beginning(machine) for machine in machines]
+    early = {name: [each[name] for each in beginnings if len(each.get(name, ()))] for name in units}
+    objections = {name: "" if hints.channels else _objection(early[name], len(machines)) for name in units}
+    kept = [name for name in units if not objections[name]]
+    reasons = []
+    for objection in sorted(set(objections.values()) - {""}):
+        reasons.append(f"{objection}: {first_names([name for name in units if objections[name] == objection])}")
+    if not kept:
+        raise ConfigError(f"no column suits a detector ({'; '.join(reasons)}). Choose some with --channel")
+    if len(kept) > MOST_CHANNELS:
+        raise ConfigError(f"the logs have {len(kept)} channels, but a model takes {MOST_CHANNELS}. Pass --channel")
+    steps = {name: np.concatenate([np.zeros(0), *(np.diff(each["time"]) for each in early[name])]) for name in units}
+    period = hints.period or _period([steps[name] for name in kept if len(steps[name])])
+    lines = ['model = "detector"', f"period = {period!r}", "", "# Narrow each range, so that error codes are outside."]
+    for name, unit in units.items():
+        limit = _limit([machine[name] for machine in machines if name in machine])
+        key = name if re.fullmatch(r"[\w-]+", name, re.ASCII) else f'"{name}"'
+        quoted = json.dumps(unit[:100] if unit.isprintable() else "", ensure_ascii=False)
+        table = f"unit = {quoted}, range = [{-limit:g}, {limit:g}], max_gap = {_max_gap(steps[name], period)!r}"
+        line = f"channels.{key} = {{ {table} }}"
+        lines.append(f"# {line}  # {objections[name]}" if objections[name] else line)
+    notes.append(f"The channels are {', '.join(kept)}, with a row every {period:g} s. See --channel and --period.")
+    notes += [f"Left out as {reason}." for reason in reasons]
+    notes.append("Channels, period and gaps come from the first third, or the first week. The ranges cut off nothing.")
+    return Proposal("\n".join(lines) + "\n", period, kept)
+
+
+def _beginning(machine: dict[str, Array]) -> dict[str, Array]:
+    """Return the first third of the time or the first week, but never less than a few readings."""
+    times = max(machine.values(), key=len)["time"]
+    # One reading with a wrong clock must not be the whole beginning.
+    start = times[min(_FEWEST_RISES, len(times) - 1)]
+    end = start + min(_WEEK, (times[-1] - start) / 3)
+    return {name: each[: np.searchsorted(each["time"], end, side="right")] for name, each in machine.items()}
+
+
+def _objection(readings: list[Array], machines: int) -> str:
+    if not readings:
+        return "empty at first"
+    if 2 * len(readings) <= machines:
+        return "missing on many machines"
+    changes = np.concatenate([np.diff(each["value"]) for each in readings])
+    rises, falls = np.sum(changes > 0), np.sum(changes < 0)
+    if not rises and not falls:
+        return "constant at first"
+    return "counting up" if rises > _FEWEST_RISES and _RISES_PER_RESET * falls <= rises else ""
+
+
+def _is_regular(steps: Array) -> bool:
+    return bool(np.mean(steps > 2.5 * np.median(steps)) < 0.02)
+
+
+def _period(steps: list[Array]) -> float:
+    """Return the usual step of the middle channel. It is rounded if it jitters."""
+    if not steps:
+        raise ConfigError("the logs have too few readings to show their period. Pass --period")
+    middle = sorted(steps, key=lambda each: float(np.median(each)))[(len(steps) - 1) // 2]
+    usual = float(np.median(middle))
+    if np.mean(np.isclose(middle, usual, rtol=1e-3)) > 0.5 and _PERIODS[0] <= usual <= _PERIODS[-1]:
+        return round(usual, 5)
+    return min(_PERIODS, key=lambda period: abs(math.log(period / usual)))
+
+
+def _max_gap(steps: Array, period: float) -> float:
+    """Return five steps for a regular sensor, and three times the longest silence for one that reports changes."""
+    if not len(steps):
+        return MOST_ROWS * period
+    gap = _GAP_STEPS * max(period, float(np.median(steps)))
+    if not _is_regular(steps):
+        gap = max(gap, 3 * float(steps.max()))
+    return min(round(gap, 2), MOST_ROWS * period)
+
+
+def _limit(readings: list[Array]) -> float:
+    """Return a power of ten far above all readings. A range that excludes nothing reveals nothing to the detector."""
+    largest = max([1.0, *(float(np.abs(each["value"]).max()) for each in readings)])
+    return min(10.0 ** math.ceil(math.log10(10 * largest)), _WIDEST)

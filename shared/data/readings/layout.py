@@ -1,0 +1,205 @@
+"""Find out what the columns of a log mean, from their names and the first records."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.shared.data.readings import log_numbers, log_times, payloads
+from fleetfed.shared.data.readings.log_records import Record, read_records
+from fleetfed.shared.data.readings.payloads import Skipped, SkippedError
+from fleetfed.shared.data.readings.selection import MACHINE_KEYS, TAG_KEYS, VALUE_KEYS, key_of, text_of
+
+TIME_KEYS: Final = (
+    *("time", "timestamp", "datetime", "lastchanged", "lastseen", "ts", "timestring", "lastupdated", "tstamp"),
+    *("zeitstempel", "epoch", "unixtime", "unixtimestamp", "timestampms", "timems", "epochms", "lastupdatedts"),
+)
+LABEL_KEYS: Final = (
+    *("label", "labels", "anomaly", "isanomaly", "anomalylabel", "fault", "isfault", "faulty", "faulttype"),
+    *("failure", "machinefailure", "machinestatus", "attack", "class"),
+)
+_QUALITY_KEYS: Final = ("validity", "quality", "q", "statuscode", "status")
+_STATE_KEYS: Final = (*LABEL_KEYS, *_QUALITY_KEYS, "state", "mode", "unit", "note", "comment")
+_UNIT: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
+_SAMPLED: Final = 200
+_MOST_COMBINATIONS: Final = 20_000
+_DEEPEST: Final = 6
+
+
+def split_unit(column: str) -> tuple[str, str]:
+    """Return the name and the unit in a heading such as ``Flow [l/h]``. The unit may be empty."""
+    found = _UNIT.fullmatch(column) if len(column) <= 200 else None
+    return (found[1], found[2]) if found else (column, "")
+
+
+def channel_name(text: str) -> str:
+    """Return text as the valid name of a channel, or an empty string if it has no letter or digit."""
+    return "_".join(re.findall(r"[\w-]+", text))[-100:]
+
+
+def matching(name: str, columns: Iterable[str]) -> list[str]:
+    """Return the columns or tags that fit a name best: exactly, as a channel's name, or without their units."""
+    columns = list(columns)
+    if name in columns:
+        return [name]
+    wanted = channel_name(name).casefold()
+    whole = [each for each in columns if channel_name(each).casefold() == wanted]
+    return whole or [each for each in columns if channel_name(split_unit(each)[0]).casefold() == wanted]
+
+
+def text_at(record: Record, column: str) -> str:
+    """Return a record's field as text, which is empty if there is no such field."""
+    try:
+        return text_of(payloads.pick(record, column))
+    except SkippedError:
+        return ""
+
+
+class Layout:
+    """The roles of a log's columns. A role that no column has is an empty string.
+
+    Attributes:
+        path: the log.
+        columns: the first values of each column that are not empty. Nested fields have dotted names.
+        time: the column of the time, or ``Date+Time`` for two.
+        senders: the columns that name a tag or a machine.
+        tag, value, quality: the columns of a long table, which has a row per reading.
+        thousands: the thousands separator.
+
+    Raises:
+        DataError: the file is missing, or is not a table.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        with closing(self._records()) as records:
+            self._sample = list(itertools.islice(records, _SAMPLED))
+        self.columns: dict[str, list[Any]] = {}
+        for record in self._sample:
+            for name, cell in _flatten(record):
+                cells = self.columns.setdefault(name, [])
+                if cell not in ("", None):
+                    cells.append(cell)
+        self.thousands = log_numbers.find_thousands_separator(itertools.chain(*self.columns.values()))
+        self.time = self._find_time()
+        self.senders = [name for name in self.columns if self._names_sender(name)]
+        self.tag = self.value = self.quality = ""
+        tag, value = self.find((*TAG_KEYS, "id"), self.senders), self.find(VALUE_KEYS)
+        # In a wide table, a column named "state" or "V" is one quantity among several.
+        measured = [name for name in self.columns if self._has_fractions(name) and key_of(name) not in TIME_KEYS]
+        is_certain = key_of(value) in ("value", "varvalue") or key_of(tag) == "entityid"
+        if tag and value and (is_certain or set(measured) <= {value}):
+            self.tag, self.value, self.quality = tag, value, self.find(_QUALITY_KEYS)
+
+    def find(self, keys: Sequence[str], among: Iterable[str] | None = None) -> str:
+        """Return the column for the first of these keys that has one."""
+        names = list(self.columns if among is None else among)
+        existing = {key_of(split_unit(name)[0]): name for name in reversed(names)}
+        return next((existing[key] for key in keys if key in existing), "")
+
+    def is_text(self, column: str) -> bool:
+        """Return whether a column begins with values of which none is a number, a switch's state or a gap."""
+        cells = self.columns[column]
+        return bool(cells) and not any(self._may_be_reading(cell) for cell in cells)
+
+    def is_bad(self, record: Record) -> bool:
+        """Return whether a historian marks a record's value as invalid. The meaning of numeric codes varies."""
+        quality = text_at(record, self.quality).lower()
+        if key_of(self.quality) == "validity":
+            return quality == "0"
+        return quality.startswith(("bad", "false"))
+
+    def combinations(self, columns: Sequence[str]) -> list[dict[str, str]]:
+        """Return the first 20,000 distinct values of some columns. This reads the whole file."""
+        if not columns:
+            return [{}]
+        found: dict[tuple[str, ...], None] = {}
+        for record in self._records():
+            if len(found) < _MOST_COMBINATIONS:
+                found[tuple(text_at(record, column) for column in columns)] = None
+        return [dict(zip(columns, each, strict=True)) for each in found]
+
+    def unclear_date(self, column: str) -> str:
+        """Return one of a column's times if its form leaves the order of day and month open, or an empty string."""
+        cells = (log_times.time_cell(record, column) for record in self._sample)
+        return next(filter(log_times.has_either_order, cells), "")
+
+    def date_formats(self, column: str) -> set[str]:
+        """Return the formats that such dates prove. This reads the whole file."""
+        return log_times.fitting_formats(log_times.time_cell(record, column) for record in self._records())
+
+    def _records(self) -> Generator[Record, None, None]:
+        return read_records(self.path, Skipped(), may_grow=False)
+
+    def _mostly(self, column: str, holds: Callable[[Any], object]) -> bool:
+        cells = self.columns[column][-9:]
+        return 2 * sum(bool(holds(cell)) for cell in cells) > len(cells)
+
+    def _find_time(self) -> str:
+        named = self.find(TIME_KEYS)
+        dates = [name for name in self.columns if self._mostly(name, log_times.is_date)]
+        clocks = [name for name in self.columns if self._mostly(name, _is_clock)]
+        moments = [name for name in dates if any(":" in str(cell) for cell in self.columns[name])]
+        if named in moments or (named and self._mostly(named, _is_unix_time)):
+            return named
+        if moments:
+            return moments[0]
+        date = dates[0] if dates else self.find(("date", "datum"))
+        if date and clocks:
+            return f"{date}+{named if named in clocks else clocks[0]}"
+        first = next(iter(self.columns), "")
+        return named or date or (first if first and self._mostly(first, _is_unix_time) else "")
+
+    def _may_be_reading(self, cell: Any) -> bool:
+        if isinstance(cell, str):
+            is_gap = key_of(cell) in ("", "nan", "na", "null", "none", "undefined", "unavailable", "unknown", "bad")
+            if is_gap or log_numbers.parse_quantity(cell, self.thousands):
+                return True
+        try:
+            payloads.number_of(cell)
+        except SkippedError:
+            return False
+        return True
+
+    def _has_fractions(self, column: str) -> bool:
+        return any(re.fullmatch(r"-?\d*[.,]\d*[1-9]\d*", text_of(cell)) for cell in self.columns[column])
+
+    def _names_sender(self, column: str) -> bool:
+        key = key_of(column)
+        cells = [text_of(cell) for cell in self.columns[column]]
+        if not cells or column in self.time.split("+") or key in (*_STATE_KEYS, *VALUE_KEYS):
+            return False
+        is_influx_tag = "_field" in self.columns and not column.startswith("_")
+        if is_influx_tag or column.startswith("tags."):
+            return True
+        repeats = len(set(cells)) < len(cells)
+        if key == "id":
+            return repeats
+        if key in ("signal", "sensor", "measurement", "field") and not self.find(VALUE_KEYS):
+            return self.is_text(column)
+        if key in (*TAG_KEYS, *MACHINE_KEYS):
+            return not self._has_fractions(column)
+        # Senders take turns, while a machine's state lasts.
+        changes = sum(before != after for before, after in itertools.pairwise(cells))
+        takes_turns = 2 * changes > len(cells) >= 4 * len(set(cells))
+        return takes_turns and self.is_text(column)
+
+
+def _is_clock(cell: Any) -> bool:
+    return log_times.CLOCK.fullmatch(text_of(cell)) is not None
+
+
+def _is_unix_time(cell: Any) -> bool:
+    return re.fullmatch(r"[12]\d{9}(\d{3}){0,3}(\.\d+)?", text_of(cell)) is not None
+
+
+def _flatten(record: Record, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in record.items():
+        if isinstance(value, dict) and prefix.count(".") < _DEEPEST:
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value

@@ -1,0 +1,110 @@
+"""Stream the records of a log: JSON Lines, a table that may follow a preamble, or InfluxDB's annotated CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+import itertools
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TextIO
+
+from fleetfed.shared.data import files, records
+from fleetfed.shared.data.readings import payloads
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, Cause, Skipped, SkippedError
+from fleetfed.shared.data.text_table import TextTable, read_lines
+from fleetfed.shared.errors import ConfigError
+
+Record = dict[str, Any]
+UNNAMED: Final = "(unnamed)"
+"""The name of a column without one, such as the index of pandas."""
+_LONGEST_PREAMBLE: Final = 40
+_HEAD_CHARACTERS: Final = 1 << 16
+_INFLUX_HEADER: Final = ",result,table,"
+
+
+def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Generator[Record, None, None]:
+    """Yield each record, and count corrupt lines. If the log may grow, a row without a line break counts as torn.
+
+    Raises:
+        DataError: the file is missing, or is not a table.
+    """
+
+    def skip(_error: object = None) -> None:
+        skipped[ANY_CHANNEL, Cause.BAD_LINE] += 1
+
+    with files.data_errors(path):
+        with files.text_of(path) as text:
+            head = io.StringIO(text.read(_HEAD_CHARACTERS)).readlines()[: 3 * _LONGEST_PREAMBLE]
+        with files.text_of(path) as text:
+            if records.is_records(path) and not files.head_of(path).startswith(b"PAR1"):
+                yield from _json_records(text, skip)
+            elif any(line.startswith(_INFLUX_HEADER) for line in head):
+                yield from _influx_records(text, skip)
+            else:
+                for _ in range(_preamble_length(head)):
+                    text.readline()
+                table = TextTable(str(path), text, key="time", needed=False)
+                names = _numbered(table.names)
+                for _, cells in table.rows(skip):
+                    if may_grow and table.is_truncated:
+                        skip()
+                    else:
+                        yield dict(zip(names, cells, strict=True))
+
+
+def _preamble_length(head: list[str]) -> int:
+    """Return the number of lines before the first header that most rows fit."""
+    for length in range(min(len(head), _LONGEST_PREAMBLE)):
+        with suppress(ConfigError):
+            table = TextTable("", io.StringIO("".join(head[length:])), key="time", needed=False)
+            if not any(character.isalpha() for character in "".join(table.names)):
+                continue
+            errors: list[ConfigError] = []
+            rows = [cells for _, cells in table.rows(errors.append)]
+            # A title has spaces, and so has a row with a date and a time.
+            is_title = table.separator == " " and any(mark in head[-1] for mark in ",;\t")
+            named = sum(map(bool, table.names))
+            if len(rows) > len(errors) and 2 * named >= len(table.names) > 1 and not is_title:
+                return length
+    return 0
+
+
+def _numbered(names: list[str]) -> list[str]:
+    """Number repeated names, so that no column hides another."""
+    seen: Counter[str] = Counter()
+    unique = []
+    for name in names:
+        name = name or UNNAMED
+        seen[name] += 1
+        unique.append(f"{name} {seen[name]}" if seen[name] > 1 else name)
+    return unique
+
+
+def _json_records(text: TextIO, skip: Callable[[], None]) -> Iterator[Record]:
+    for _, line in read_lines(text):
+        found = []
+        with suppress(SkippedError):
+            found = [each for each in payloads.parse(line.encode()) if isinstance(each, dict)]
+        if not found:
+            skip()
+        yield from found
+
+
+def _influx_records(text: TextIO, skip: Callable[[], None]) -> Iterator[Record]:
+    """Yield the rows of all tables in the file. Each table may have other columns."""
+    names: list[str] = []
+    for _, line in read_lines(text):
+        if line.startswith("#") or not line.strip(",\n"):
+            continue
+        cells = []
+        with suppress(csv.Error):
+            cells = next(csv.reader([line]))
+        if line.startswith(_INFLUX_HEADER):
+            names = cells
+        elif len(cells) == len(names):
+            yield dict(itertools.islice(zip(names, cells, strict=True), _INFLUX_HEADER.count(","), None))
+        else:
+            skip()

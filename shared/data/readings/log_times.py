@@ -1,0 +1,125 @@
+"""Parse the times of a log, which may have local dates. A time without an offset counts as UTC."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from fleetfed.shared.data.readings import payloads
+from fleetfed.shared.data.readings.payloads import Cause, SkippedError
+
+CLOCK: Final = re.compile(
+    r"(\d\d?):(\d\d?)(?::(\d\d?(?:[.,]\d+)?))?\s*([AP]M)?\s*(?:Z|UTC|GMT)?(?:([+-])(\d\d):?(\d\d)?)?(?: [A-Z]{3,4})?",
+    re.IGNORECASE,
+)
+_DATE_AND_CLOCK: Final = re.compile(r"(.+?)(?:[ T,_]+(\d\d?:.*))?")
+_EITHER_ORDER: Final = re.compile(r"\s*(\d\d?)([/-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
+_DATES: Final = (
+    *("%d.%m.%Y", "%d.%m.%y", "%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y%m%d"),
+    *("%d-%b-%Y", "%d-%b-%y", "%d %b %Y", "%b %d, %Y"),
+)
+_MONTHS: Final = 12
+
+
+def time_cell(record: dict[str, Any], column: str) -> Any:
+    """Return a record's time as it is written, or None. ``Date+Time`` joins two columns."""
+    if column in record:
+        return record[column]
+    try:
+        return " ".join(str(payloads.pick(record, part)).strip() for part in column.split("+"))
+    except SkippedError:
+        return None
+
+
+def parse_time(cell: Any, time_format: str = "") -> float:
+    """Return Unix seconds. The format is that of `strptime`, and may describe only the date.
+
+    Raises:
+        SkippedError: the cell is not a time, or the order of its day and month is unknown.
+    """
+    text = str(cell).strip()
+    if not time_format:
+        try:
+            return payloads.time_of(text, "", assume_utc=True)
+        except SkippedError:
+            pass
+    try:
+        if "%H" in time_format or "%I" in time_format:
+            return _strptime(text, time_format)
+        if parts := _DATE_AND_CLOCK.fullmatch(text):
+            return _midnight(parts[1], time_format) + _seconds_of_day(parts[2] or "0:00")
+    except (ValueError, re.error):
+        pass
+    raise SkippedError(Cause.BAD_TIME)
+
+
+def is_date(cell: Any) -> bool:
+    """Return whether a cell is a written date, with or without a time of day. A number is not."""
+    if not isinstance(cell, str) or re.fullmatch(r"\s*[+-]?\d*[.,]?\d*([eE][+-]?\d+)?\s*", cell):
+        return False
+    try:
+        parse_time(cell)
+    except SkippedError:
+        return has_either_order(cell)
+    return True
+
+
+def has_either_order(cell: Any) -> bool:
+    """Return whether a date has a form such as 03/04/2030, which may begin with the day or the month."""
+    return isinstance(cell, str) and _EITHER_ORDER.match(cell) is not None
+
+
+def fitting_formats(cells: Iterable[Any]) -> set[str]:
+    """Return the formats that dates such as 03/04/2030 prove by a day after the 12th."""
+    formats = set()
+    for cell in cells:
+        if found := _EITHER_ORDER.match(str(cell)):
+            first, mark, second, year = found.groups()
+            # 30-04-03 may also begin with the year.
+            if mark == "-" and len(year) == 2:
+                continue
+            year_format = "%Y" if len(year) == 4 else "%y"
+            if int(first) > _MONTHS >= int(second):
+                formats.add(mark.join(("%d", "%m", year_format)))
+            elif int(second) > _MONTHS >= int(first):
+                formats.add(mark.join(("%m", "%d", year_format)))
+    return formats
+
+
+def format_choices(cell: str) -> str:
+    """Return both formats of a date for which `has_either_order` holds, for a message."""
+    found = _EITHER_ORDER.match(cell)
+    assert found is not None
+    mark, year = found[2], "%Y" if len(found[4]) == 4 else "%y"
+    return f'"%d{mark}%m{mark}{year}" or "%m{mark}%d{mark}{year}"'
+
+
+def _strptime(text: str, time_format: str) -> float:
+    moment = datetime.strptime(text, time_format)  # noqa: DTZ007
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+
+@functools.lru_cache(maxsize=64)
+def _midnight(date: str, date_format: str) -> float:
+    for each in (date_format,) if date_format else _DATES:
+        with suppress(ValueError):
+            return _strptime(date, each)
+    raise ValueError(date)
+
+
+def _seconds_of_day(clock: str) -> float:
+    found = CLOCK.fullmatch(clock)
+    if found is None:
+        raise ValueError(clock)
+    hours, minutes, seconds, half, sign, offset_hours, offset_minutes = found.groups("0")
+    hour, minute, second = int(hours), int(minutes), float(seconds.replace(",", "."))
+    if hour > 24 or minute > 59 or second >= 61:
+        raise ValueError(clock)
+    if found[4]:
+        hour = hour % 12 + (12 if half.upper() == "PM" else 0)
+    offset = 3600 * int(offset_hours) + 60 * int(offset_minutes)
+    return 3600 * hour + 60 * minute + second + (offset if sign == "-" else -offset)

@@ -1,0 +1,82 @@
+"""Select a channel's records with ``where``, and tell who sent a record. Messages and logs share these rules."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fleetfed.shared.data.readings import payloads
+from fleetfed.shared.data.sensor_config import ANY_VALUE, has_wildcard
+
+TAG_KEYS: Final = (
+    *("topic", "entityid", "statisticid", "entity", "field", "varname", "tagname", "tagpath", "tag", "tagid"),
+    *("tagindex", "nodeid", "variable", "parameter", "metric", "series", "signal", "sensor", "sensorname"),
+    *("sensorid", "channel", "measurement", "name", "alias"),
+)
+"""The usual names, as `key_of` gives them, of a field that says what was measured."""
+MACHINE_KEYS: Final = (
+    *("machine", "machineid", "machinename", "maschine", "anlage", "device", "deviceid", "devicename", "deveui"),
+    *("asset", "assetid", "equipment", "equipmentid", "unitid", "host", "hostname", "mac", "serial", "station"),
+    *("tags", "publisherid", "datasetwriterid", "id", "model"),
+)
+"""The usual names of a field that says where it was measured."""
+VALUE_KEYS: Final = ("value", "varvalue", "state", "payload", "val", "v", "wert", "reading", "floatvalue")
+_SENDER_KEYS: Final = frozenset((*TAG_KEYS, *MACHINE_KEYS))
+_SENDER_OBJECTS: Final = ("tags", "deviceInfo", "end_device_ids")
+"""Where Telegraf, ChirpStack and The Things Stack name the sender."""
+_LONGEST_KEY: Final = 20
+
+
+@functools.lru_cache(maxsize=1024)
+def key_of(name: str) -> str:
+    """Return a name without case, spaces and punctuation."""
+    return re.sub(r"[\W_]", "", name).casefold()
+
+
+def text_of(value: Any) -> str:
+    """Return a value as ``where`` compares it. Booleans are ``true`` and ``false``, and lists and objects are empty."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value).strip() if isinstance(value, str | int | float) else ""
+
+
+def select(record: Any, where: Mapping[str, str | int | bool], machine: str = "") -> str | None:
+    """Return the machine of a record, or None if ``where`` does not select it. A ``+`` replaces the given machine.
+
+    Raises:
+        SkippedError: the record lacks a field of ``where``, or the field cannot name a machine.
+    """
+    wildcard = None
+    for path, value in where.items():
+        wanted = text_of(value)
+        if wanted == ANY_VALUE:
+            continue
+        found = text_of(payloads.pick(record, path))
+        if wanted == "+":
+            # The name becomes one level of the results' topic.
+            wildcard = wanted, found.replace("%", "%25").replace("/", "%2F").replace("#", "%23").replace("+", "%2B")
+        elif has_wildcard(wanted):
+            wildcard = wanted, found
+        elif found != wanted:
+            return None
+    return payloads.machine_of(*wildcard) if wildcard else machine
+
+
+def sender_of(record: Any, field: str) -> dict[str, str]:
+    """Return the names of tags and machines on the way to a record's field, by their paths.
+
+    Raises:
+        SkippedError: there is no such field.
+    """
+    objects = [(prefix, part) for prefix, part in payloads.walk(record, field) if isinstance(part, dict)]
+    if isinstance(record, dict):
+        objects += [(f"{key}.", record[key]) for key in _SENDER_OBJECTS if isinstance(record.get(key), dict)]
+    names = {}
+    for prefix, part in objects:
+        for key, value in part.items():
+            is_name = prefix == "tags." or (len(key) <= _LONGEST_KEY and key_of(key) in _SENDER_KEYS)
+            if is_name and isinstance(value, str | int) and prefix + key != field:
+                names[prefix + key] = text_of(value)
+    return names
