@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -71,10 +72,12 @@ def check(
         with closing(store):
             yield from _describe_state(config, store, certificate.fleet)
     with trial.scratch_settings(config) as own, trial.latest_model(config) as latest:
+        results = ""
         if config.data.listens:
             topics = Setup.of(config.data, config.state, device=certificate.id, task=identity.task).topics
-            yield f"results    {topics.prefix}/#"
-        yield from _listen(config, latest[1] if latest else None, listen)
+            results = topics.prefix
+            yield f"results    {results}/#"
+        yield from _listen(config, latest[1] if latest else None, listen, results)
         trainer = make_trainer(own)
         if latest is None:
             if isinstance(trainer, TfliteTrainer):
@@ -86,9 +89,10 @@ def check(
         yield from _test_training(config, trainer, card, file, f"version {version}")
 
 
-def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float) -> Iterator[str]:
+def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float, results: str = "") -> Iterator[str]:
     if config.data.sensors is not None and config.data.listens and seconds:
-        yield from listen_to_sensors(config.data.sensors, card, seconds)
+        sensors = replace(config.data.sensors, results=results or config.data.sensors.results)
+        yield from listen_to_sensors(sensors, card, seconds)
 
 
 def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Iterator[str]:

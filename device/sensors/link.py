@@ -42,6 +42,7 @@ class SensorLink:
     Attributes:
         problem: why there is no connection, or why the last messages were rejected; else empty.
         subscribed: set while the subscriptions are granted.
+        version5: whether the latest attempt used MQTT 5.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class SensorLink:
         on_message: Callable[[Message], None],
         will: WillMessage | None = None,
     ) -> None:
-        self._config = _connection_config(broker, client_id)
+        self._config = connection_config(broker, client_id)
         self._filters, self._on_message, self._will = sorted(set(filters)), on_message, will
         self._version = VersionChoice(self._config)
         self._unsent: dict[str, bytes] = {}
@@ -62,6 +63,7 @@ class SensorLink:
         self._status = b""
         self.problem = f"{self._config.host}:{self._config.port} has not answered"
         self.subscribed = asyncio.Event()
+        self.version5 = True
 
     def publish(self, topic: str, payload: bytes) -> None:
         """Have the broker retain a message. A later one replaces it if it has not been sent by then."""
@@ -113,9 +115,10 @@ class SensorLink:
                 connection.abort(str(error))
             connection.confirm(message.packet_id)
 
+        self.version5 = self._version.version5()
         connection = BrokerConnection(
             self._config,
-            version5=self._version.version5(),
+            version5=self.version5,
             will=self._will,
             meter=ByteMeter(),
             on_message=handle,
@@ -155,7 +158,8 @@ class SensorLink:
         raise SessionLostError(connection.lost.result())
 
 
-def _connection_config(broker: SensorBroker, client_id: str) -> ConnectionConfig:
+def connection_config(broker: SensorBroker, client_id: str) -> ConnectionConfig:
+    """Return the configuration of a connection that keeps no session."""
     nothing = Path(os.devnull)
     return ConnectionConfig(
         host=broker.host,

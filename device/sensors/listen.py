@@ -12,7 +12,8 @@ from typing import Final
 
 from fleetfed.device.sensors.decoder import Decoder, Reading
 from fleetfed.device.sensors.link import SensorLink
-from fleetfed.shared.data.readings.payloads import Cause
+from fleetfed.device.sensors.probe import probe_broker
+from fleetfed.shared.data.readings.payloads import Cause, SkippedError, machine_of
 from fleetfed.shared.data.sensor_config import MOST_MACHINES, SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -38,15 +39,20 @@ def listen_to_sensors(config: SensorConfig, card: ModelCard | None, seconds: flo
     """Yield lines for the person at the device.
 
     Raises:
-        ConfigError: the broker cannot be used, a unit is wrong, or a channel receives only unusable messages.
+        ConfigError: the broker cannot be used, a unit is wrong, or a channel's messages are unusable or mixed.
     """
     yield f"sensors    listening for {seconds:g} s"
     survey = _Survey(config, card)
-    asyncio.run(survey.run(seconds))
+    version5 = asyncio.run(survey.run(seconds))
     for name in config.channels:
         yield from survey.describe(name)
+    assert config.broker is not None
+    outcome = asyncio.run(probe_broker(config.broker, config.results.rstrip("/") or "fleetfed", version5=version5))
+    yield f"sensors    {outcome}"
     if card and card.series and (problem := config.find_mismatch(card.series.units)):
         raise ConfigError(problem)
+    if mixed := survey.mixed():
+        raise ConfigError(f"the messages for {', '.join(mixed)} are ambiguous. Set `where` in data.sensors.channels")
     if unusable := survey.unusable():
         raise ConfigError(f"no message for {', '.join(unusable)} was usable. Correct data.sensors.channels")
 
@@ -60,8 +66,10 @@ class _Survey:
         self._counts: Counter[str] = Counter()
         self._latest: dict[str, dict[str, tuple[Reading, float]]] = {name: {} for name in config.channels}
         self._examples: dict[tuple[str, Cause], bytes] = {}
+        self._payloads: dict[str, bytes] = {}
 
-    async def run(self, seconds: float) -> None:
+    async def run(self, seconds: float) -> bool:
+        """Listen, and return whether the broker speaks MQTT 5."""
         assert self._config.broker is not None
         topics = [source.topic for source in self._config.channels.values()]
         link = SensorLink(self._config.broker, f"fleetfed-check-{os.urandom(4).hex()}", topics, self._on_message)
@@ -75,9 +83,14 @@ class _Survey:
             running.cancel()
             with suppress(asyncio.CancelledError):
                 await running
+        return link.version5
 
     def _on_message(self, message: Message) -> None:
         now = time.time()
+        for name, source in self._config.channels.items():
+            with suppress(SkippedError):
+                if machine_of(source.topic, message.topic) is not None:
+                    self._payloads[name] = message.payload[:_SHOWN_BYTES]
         for reading in self._decoder.readings(message, now):
             self._counts[reading.channel] += 1
             latest = self._latest[reading.channel]
@@ -99,8 +112,18 @@ class _Survey:
         for cause, count in skipped.items():
             example = self._examples[name, cause].decode(errors="replace")
             yield f"           {count} skipped as {cause}, such as {example!r}. {_REMEDIES[cause]}"
-        if not (self._counts[name] or skipped):
+        if fields := self._decoder.senders[name].fields:
+            yield f'           `where` needs {fields}: a value, "+" for the machine, or "*" for any value'
+        if self._counts[name] or skipped:
+            return
+        if name in self._payloads:
+            example = self._payloads[name].decode(errors="replace")
+            yield f"           `where` selected nothing in messages such as {example!r}. Check it, or raise --listen"
+        else:
             yield "           No message arrived. Check the topic and the broker's ACL, or raise --listen"
+
+    def mixed(self) -> list[str]:
+        return [name for name, senders in self._decoder.senders.items() if senders.fields]
 
     def unusable(self) -> list[str]:
         faulty = {name for name, cause in self._decoder.skipped if cause is not Cause.RETAINED}

@@ -133,7 +133,7 @@ def find_sources(
             where[machine] = "+"
         for field in fields:
             heading = " ".join(names if tag else [*names, field])
-            if _is_label(heading) and heading not in hints.channels:
+            if _is_label(heading) and not any(matching(name, [heading]) for name in hints.channels):
                 notes.append(f"{heading!r} looks like a label, and is not a channel.")
             # WinCC marks restarts with tags such as $RT_OFF$.
             elif channel_name(heading) and not heading.startswith("$RT_"):

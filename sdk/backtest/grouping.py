@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import re
@@ -30,6 +31,11 @@ class Part:
     machine: str
     readings: dict[str, Array]
     reader: LogReader
+
+    @functools.cached_property
+    def spans(self) -> dict[str, list[float]]:
+        """The Unix times between which each channel has its readings, without the outer 1 % of stray times."""
+        return {name: np.quantile(each["time"], [0.01, 0.99]).tolist() for name, each in self.readings.items()}
 
 
 def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str, list[Part]]:
@@ -71,8 +77,9 @@ def _compete(first: Part, second: Part) -> bool:
     """Return whether two parts give a channel different readings for over a tenth of the shorter one's time."""
     for name in first.readings.keys() & second.readings.keys():
         ours, theirs = first.readings[name], second.readings[name]
-        starts, ends = np.array([ours["time"][[0, -1]], theirs["time"][[0, -1]]]).T
-        if min(ends) - max(starts) <= min(ends - starts) / 10:
+        (start, end), (other_start, other_end) = first.spans[name], second.spans[name]
+        overlap = min(end, other_end) - max(start, other_start)
+        if overlap <= min(end - start, other_end - other_start) / 10:
             continue
         _, here, there = np.intersect1d(ours["time"], theirs["time"], assume_unique=True, return_indices=True)
         if not len(here) or np.mean(ours["value"][here] != theirs["value"][there]) > 0.1:

@@ -20,7 +20,7 @@ _WEEK: Final = 7 * 86_400
 _PERIODS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 86_400)
 _GAP_STEPS: Final = 5
 _WIDEST: Final = 1e15
-_FEWEST_RISES: Final = 3
+_STRAY_READINGS: Final = 3
 _RISES_PER_RESET: Final = 50
 
 
@@ -69,7 +69,7 @@ def _beginning(machine: dict[str, Array]) -> dict[str, Array]:
     """Return the first third of the time or the first week, but never less than a few readings."""
     times = max(machine.values(), key=len)["time"]
     # One reading with a wrong clock must not be the whole beginning.
-    start = times[min(_FEWEST_RISES, len(times) - 1)]
+    start = times[min(_STRAY_READINGS, len(times) - 1)]
     end = start + min(_WEEK, (times[-1] - start) / 3)
     return {name: each[: np.searchsorted(each["time"], end, side="right")] for name, each in machine.items()}
 
@@ -83,7 +83,9 @@ def _objection(readings: list[Array], machines: int) -> str:
     rises, falls = np.sum(changes > 0), np.sum(changes < 0)
     if not rises and not falls:
         return "constant at first"
-    return "counting up" if rises > _FEWEST_RISES and _RISES_PER_RESET * falls <= rises else ""
+    # One rise from zero is a switch that was turned on.
+    is_switch = rises <= len(readings) and any(each["value"][0] == 0 for each in readings)
+    return "counting up" if not is_switch and _RISES_PER_RESET * falls <= rises else ""
 
 
 def _is_regular(steps: Array) -> bool:

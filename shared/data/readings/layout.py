@@ -12,7 +12,7 @@ from typing import Any, Final
 from fleetfed.shared.data.readings import log_numbers, log_times, payloads
 from fleetfed.shared.data.readings.log_records import Record, read_records
 from fleetfed.shared.data.readings.payloads import Skipped, SkippedError
-from fleetfed.shared.data.readings.selection import MACHINE_KEYS, TAG_KEYS, VALUE_KEYS, key_of, text_of
+from fleetfed.shared.data.readings.selection import MACHINE_KEYS, QUANTITY_KEYS, TAG_KEYS, VALUE_KEYS, key_of, text_of
 
 TIME_KEYS: Final = (
     *("time", "timestamp", "datetime", "lastchanged", "lastseen", "ts", "timestring", "lastupdated", "tstamp"),
@@ -24,6 +24,10 @@ LABEL_KEYS: Final = (
 )
 _QUALITY_KEYS: Final = ("validity", "quality", "q", "statuscode", "status")
 _STATE_KEYS: Final = (*LABEL_KEYS, *_QUALITY_KEYS, "state", "mode", "unit", "note", "comment")
+_EQUIPMENT: Final = re.compile(
+    r"((?P<place>room|site|location|plant|building|zone|node)|line|pumpe?|motor|engine|turbine|meter|inverter)"
+    r"(?P<suffix>id|name|no|nr|number)?"
+)
 _UNIT: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
 _SAMPLED: Final = 200
 _MOST_COMBINATIONS: Final = 20_000
@@ -171,15 +175,22 @@ class Layout:
     def _names_sender(self, column: str) -> bool:
         key = key_of(column)
         cells = [text_of(cell) for cell in self.columns[column]]
-        if not cells or column in self.time.split("+") or key in (*_STATE_KEYS, *VALUE_KEYS):
+        if not cells or column in self.time.split("+") or self._mostly(column, log_times.is_date):
             return False
         is_influx_tag = "_field" in self.columns and not column.startswith("_")
         if is_influx_tag or column.startswith("tags."):
             return True
+        if key in (*_STATE_KEYS, *VALUE_KEYS):
+            return False
+        if equipment := _EQUIPMENT.fullmatch(key):
+            # A column named "pump" may also hold its speed, or "running".
+            is_numbered = self.is_text(column) and all(cell[-1:].isdigit() for cell in cells)
+            if equipment["suffix"] or is_numbered or (equipment["place"] and self.is_text(column)):
+                return True
         repeats = len(set(cells)) < len(cells)
         if key == "id":
             return repeats
-        if key in ("signal", "sensor", "measurement", "field") and not self.find(VALUE_KEYS):
+        if key in (*QUANTITY_KEYS, "sensor") and not self.find(VALUE_KEYS):
             return self.is_text(column)
         if key in (*TAG_KEYS, *MACHINE_KEYS):
             return not self._has_fractions(column)

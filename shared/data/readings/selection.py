@@ -23,6 +23,8 @@ MACHINE_KEYS: Final = (
 )
 """The usual names of a field that says where it was measured."""
 VALUE_KEYS: Final = ("value", "varvalue", "state", "payload", "val", "v", "wert", "reading", "floatvalue")
+QUANTITY_KEYS: Final = ("signal", "measurement", "field")
+"""With a number, these fields are readings instead of names."""
 _SENDER_KEYS: Final = frozenset((*TAG_KEYS, *MACHINE_KEYS))
 _SENDER_OBJECTS: Final = ("tags", "deviceInfo", "end_device_ids")
 """Where Telegraf, ChirpStack and The Things Stack name the sender."""
@@ -77,6 +79,7 @@ def sender_of(record: Any, field: str) -> dict[str, str]:
     for prefix, part in objects:
         for key, value in part.items():
             is_name = prefix == "tags." or (len(key) <= _LONGEST_KEY and key_of(key) in _SENDER_KEYS)
+            is_name = is_name and (isinstance(value, str) or key.lower() not in QUANTITY_KEYS)
             if is_name and isinstance(value, str | int) and prefix + key != field:
                 names[prefix + key] = text_of(value)
     return names

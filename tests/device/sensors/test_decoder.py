@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -76,3 +77,49 @@ def test_no_payload_raises_or_goes_uncounted(payload: str | bytes) -> None:
 def test_an_invalid_label_is_skipped(payload: str) -> None:
     with pytest.raises(SkippedError):
         decode_label(Message("label", payload.encode(), False, 0), START)
+
+
+SPARKPLUG = [{"timestamp": START, "metrics": [{"name": "flow", "value": 75}, {"name": "amps", "value": 6}]}]
+KEPWARE = [{"values": [{"id": tag, "v": v, "q": v > 0}]} for tag, v in [("P.Amps", 6), ("P.Flow", 75), ("P.Flow", 0)]]
+SENDERS = [{"id": 5, "flow": 75}, {"id": 9, "flow": 6}, {"id": 5, "flow": 76}]
+OPC_UA = [[{"Messages": [{"Payload": {"P": 1, "P.Flow": {"Value": 75}}}, {"Payload": {"P.Amps": {"Value": 6}}}]}]]
+LINES = ["pump,host=a flow=75\npump,host=b/c flow=6"]
+
+
+@pytest.mark.parametrize(
+    ("messages", "source", "expected"),
+    [
+        (SPARKPLUG, {"field": "value", "where": {"name": "flow"}, "time": "timestamp"}, "75"),
+        (SPARKPLUG, {"field": "value"}, "ambiguous"),
+        (KEPWARE, {"field": "v", "where": {"id": "P.Flow"}}, "75 bad_quality"),
+        (KEPWARE, {"field": "v", "where": {"id": "P.Flow", "q": True}}, "75"),
+        (KEPWARE, {"field": "v"}, "ambiguous"),
+        (KEPWARE, {"field": "values.0.v"}, "no_field"),
+        (SENDERS, {"where": {"id": 5}}, "75 76"),
+        (SENDERS, {"where": {"id": "*"}}, "75 6 76"),
+        (SENDERS, {"where": {"di": 5}}, "no_field"),
+        (SENDERS, {}, "75 ambiguous"),
+        ([{"list": [each]} for each in SENDERS], {"field": "list.0.flow"}, "75 ambiguous"),
+        (OPC_UA, {"field": "Payload.P.Flow.Value"}, "75"),
+        (LINES, {"field": "fields.flow", "where": {"tags.host": "+"}}, "a75 b%2Fc6"),
+        (LINES, {"field": "fields.flow"}, "ambiguous"),
+        ([[{"flow": 1}, {"flow": 1}], [{"flow": 2}, {"flow": 3}]], {}, "1 ambiguous"),
+        ([{"flow": 1, "t": START}, {"flow": 2, "t": START}], {"time": "t"}, "1 ambiguous"),
+    ],
+)
+def test_records_of_several_senders_are_selected_or_counted(messages: Any, source: Any, expected: str) -> None:
+    decoder = Decoder(SensorConfig(channels={"flow": ChannelSource(topic="plant", **source)}))
+    found = []
+    for each in messages:
+        message = Message("plant", (each if isinstance(each, str) else json.dumps(each)).encode(), False, 0)
+        found += [f"{reading.machine}{reading.value:g}" for reading in decoder.readings(message, START)]
+    assert [*found, *(cause for _, cause in decoder.skipped)] == expected.split()
+
+
+def test_a_replaced_sender_counts_after_an_hour() -> None:
+    decoder = Decoder(SensorConfig(channels={"flow": ChannelSource(topic="plant")}))
+    counts = []
+    for delay, sender in [(0, 5), (1, 9), (3600, 9), (3601, 9)]:
+        message = Message("plant", json.dumps({"id": sender, "flow": 1}).encode(), False, 0)
+        counts.append(len(list(decoder.readings(message, START + delay))))
+    assert counts == [1, 0, 0, 1]

@@ -99,3 +99,24 @@ def test_the_sensors_broker_may_need_tls_and_a_password(tmp_path: Path, fleet_pk
             connect("secret", None)
     finally:
         running.stop()
+
+
+@pytest.mark.needs("mosquitto")
+@pytest.mark.parametrize("limit", ["retain_available false", "max_qos 0"])
+def test_check_names_a_broker_that_refuses_the_will(tmp_path: Path, fleet_pki: FleetPki, limit: str) -> None:
+    running = Mosquitto(tmp_path / "local", fleet_pki, tls=False, extra=limit)
+    broker = SensorBroker(host="127.0.0.1", port=running.port)
+    try:
+        with pytest.raises(ConfigError, match=f"{running.port} refuses a connection with a retained will"):
+            list(listen_to_sensors(SensorConfig(broker=broker, channels={"a": ChannelSource(topic="a")}), None, 0.01))
+    finally:
+        running.stop()
+
+
+def test_check_leaves_nothing_retained(local: Embedded) -> None:
+    broker = SensorBroker(host="127.0.0.1", port=local.port)
+    config = SensorConfig(broker=broker, results="box", channels={"a": ChannelSource(topic="box/+")})
+    for _ in range(2):
+        heard, probed = list(listen_to_sensors(config, None, 0.1))[-2:]
+        assert "No message arrived" in heard
+        assert "accepts wills" in probed

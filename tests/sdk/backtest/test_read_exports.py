@@ -1,4 +1,4 @@
-"""Exports are read as they are, and a device reads the same with the proposed settings."""
+"""Covers reading exports as they are. A device reads the same with the proposed settings."""
 
 from __future__ import annotations
 
@@ -101,6 +101,18 @@ def test_a_machine_column_is_found_by_a_backtest_and_ambiguous_on_a_device(
     assert (list(found.machines), found.machines["a"].readings["flow"].tolist()) == (["a", "b"], EXPECTED)
     assert read_log(path, DataConfig(path=path), series_of(found), skipped) == {}
     assert [(cause.value, count) for (_, cause), count in skipped.items()] == [("ambiguous", 60)]
+
+
+def test_a_table_sorted_by_machine_is_separated(tmp_path: Path) -> None:
+    rows = [f"{START + 60 * n + pump},P{pump},{n % 4}\n" for pump in (1, 2) for n in range(300)]
+    (tmp_path / "log.csv").write_text("time,pump,flow\n" + "".join(rows))
+    assert list(read_exports([tmp_path], Hints()).machines) == ["P1", "P2"]
+
+
+def test_a_sensor_that_reports_changes_stays_valid_through_its_silences(tmp_path: Path) -> None:
+    rows = [f"{START + 60 * n + 7200 * (n // 10)},{n % 4}\n" for n in range(300)]
+    (tmp_path / "log.csv").write_text("time,flow\n" + "".join(rows))
+    assert series_of(read_exports([tmp_path], Hints())).channels[0].max_gap > 7260
 
 
 def test_an_unknown_machine_column_is_asked_for(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from fleetfed.shared import config
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.reading import READING
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.errors import ConfigError, DataError
 
 VALUES = rows(40)
 NESTED = {"flow": {"field": "fields.f"}, "current": {"field": "fields.mA", "scale": 0.001}}
@@ -82,3 +82,8 @@ def test_the_wrist_model_takes_a_log_at_32_hz_and_still_takes_whole_windows(tmp_
     for name in ("log.csv", "whole.jsonl"):
         found = dataset.load(DataConfig(path=tmp_path / name, ignore=("time",)), card)
         assert (found.x[-1].tolist(), found.y[-1]) == (values[2:].tolist(), 3)
+
+
+def test_a_topic_for_a_log_is_rejected_with_its_replacement(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="Select its rows with where"):
+        load(tmp_path / "log.csv", {"flow": {"topic": "f"}})
