@@ -1,4 +1,4 @@
-"""For an imported model, applications get the original file with the version's weights."""
+"""Covers the release of an imported model: applications get the original file with the version's weights."""
 
 import hashlib
 from unittest import mock

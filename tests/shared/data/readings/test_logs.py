@@ -16,11 +16,11 @@ from fleetfed.shared import config
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.reading import READING
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.errors import ConfigError, DataError
 
 VALUES = rows(40)
 NESTED = {"flow": {"field": "fields.f"}, "current": {"field": "fields.mA", "scale": 0.001}}
-ENTITIES = {"flow": {"topic": "sensor.f"}, "current": {"topic": "sensor.c"}}
+ENTITIES = {"flow": {"where": {"entity_id": "sensor.f"}}, "current": {"where": {"entity_id": "sensor.c"}}}
 FORMS: dict[str, tuple[str, Any, Any]] = {
     "wide.csv": ("Timestamp,current,note,flow", lambda t, a, b: f"{1000 * t},{b},text,{a}", None),
     "excel.csv": ("datetime;flow;current", lambda t, a, b: f"{iso(t)[:19]};{a};{b}".replace(".", ","), None),
@@ -60,7 +60,7 @@ def test_bad_lines_are_counted_only_on_the_device(tmp_path: Path) -> None:
 def test_a_wildcard_gives_each_machine_of_a_log_its_own_statistics(tmp_path: Path) -> None:
     lines = [f"p{size},{START + n},{a},{b}\n" for size in (20, 200) for n, (a, b) in enumerate(rows(200, size))]
     (tmp_path / "log.csv").write_text("sensor,time,flow,current\n" + "".join(lines))
-    found = load(tmp_path / "log.csv", {"flow": {"topic": "+"}, "current": {"topic": "+"}})
+    found = load(tmp_path / "log.csv", {"flow": {"where": {"sensor": "+"}}, "current": {"where": {"sensor": "+"}}})
     small, large = np.split(found.batch(np.arange(len(found)))[0], 2)
     np.testing.assert_allclose(small, large, atol=1e-3)
     assert small.std() == pytest.approx(1, abs=0.05)
@@ -82,3 +82,8 @@ def test_the_wrist_model_takes_a_log_at_32_hz_and_still_takes_whole_windows(tmp_
     for name in ("log.csv", "whole.jsonl"):
         found = dataset.load(DataConfig(path=tmp_path / name, ignore=("time",)), card)
         assert (found.x[-1].tolist(), found.y[-1]) == (values[2:].tolist(), 3)
+
+
+def test_a_topic_for_a_log_is_rejected_with_its_replacement(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="Select its rows with where"):
+        load(tmp_path / "log.csv", {"flow": {"topic": "f"}})
