@@ -257,6 +257,8 @@ async def _follow(
             continue
         seen, over = number, status.state in ("idle", "finished", "paused")
         for entry in reversed(entries):
+            if entry.purpose != "train":
+                continue
             history.append(row := history_row(entry, devices.get(entry.round, ()), ready=status.devices_ready))
             show(progress_line(row))
             # A slow function must not block the connection.

@@ -355,6 +355,8 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     privacy = config.privacy
     if config.training.keep_state:
         raise ConfigError("keep_state cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
+    if config.repeat:
+        raise ConfigError("`repeat` cannot be simulated, because a simulation ends with its run. Remove the setting")
     if combines and (privacy or config.aggregation.robust is not Robust.NONE):
         raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
     if privacy and any(row["epsilon"] for row in start.history):

@@ -77,7 +77,7 @@ def train_with_masks(operator: Machine, plant: Plant) -> set[str]:
     """Run three rounds, and wait until every pump is scored by one of their versions; return the topics."""
     before = ask(operator, "round start --rounds 3")["version"]
     operator.type(f"timeout {2 * PATIENCE} fleetfed round watch --until-idle")
-    last = ask(operator, "round list")["rounds"][0]
+    last = next(row for row in ask(operator, "round list")["rounds"] if row["version"])
     assert (last["mode"], last["contributors"]) == ("secure", 5)
     return plant.wait_for_scores(before + 1)
 
@@ -105,7 +105,7 @@ def test_one_box_scores_five_pumps_after_the_tutorial(box: Machine, laptop: Mach
     assert NOT_MASKED in printed
     plant.connect(box, 5)
     plant.wait_for(lambda result: result["state"] == "learning")
-    tutorial.follow("Train")
+    tutorial.follow("Train", "Retrain every week")
     plant.wait_for_scores()
 
     files = "$(find /proc -maxdepth 1 -name '[0-9]*' -printf '%u %p/smaps_rollup\\n' | sed -n 's/^fleetfed-[a-z]* //p')"
@@ -126,9 +126,13 @@ def test_only_the_user_can_read_the_key_directory_which_has_no_servers_keys(box:
 
 
 def test_closed_valve_raises_an_alarm_after_a_reboot(box: Machine, plant: Plant) -> None:
+    next_round = ask(box, "round status")["next_round"]
+    assert next_round
     box.reboot()
     plant.wait_for_scores()
     box.wait("fleetfed join --check")
+    status = ask(box, "round status")
+    assert (status["next_round"], status["settings"]["repeat"]) == (next_round, 7 * 86_400)
     assert_only_the_failing_pump_alarms(box, plant.pumps[box][0])
 
 

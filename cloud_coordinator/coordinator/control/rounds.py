@@ -213,7 +213,7 @@ class RoundCommands:
         machine = self.machine
         if machine.run.desired_state is not DesiredState.PAUSE:
             raise CommandError("not_paused", "rounds are not paused. To start a new run, use `fleetfed round start`.")
-        if machine.state is State.PAUSED and 0 < machine.run.config.rounds <= machine.made:
+        if machine.state is State.PAUSED and not machine.has_rounds_left:
             raise CommandError("all_made", "this run has no rounds left. Start a new run with `fleetfed round start`.")
 
     def _apply(self, event: events.Event) -> RunSummary:

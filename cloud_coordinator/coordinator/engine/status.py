@@ -122,7 +122,7 @@ def how_to_continue(machine: CoordinatorMachine) -> str:
     """Return the command that continues paused rounds; empty where they are not paused."""
     if machine.run.desired_state is not DesiredState.PAUSE:
         return ""
-    if 0 < machine.run.config.rounds <= machine.made:
+    if not machine.has_rounds_left:
         return "all rounds of this run are complete: `fleetfed round start` starts a new run"
     return "`fleetfed round resume` continues with the same settings, and `fleetfed round start` applies new ones"
 

@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Best, Metric, Score
@@ -78,6 +79,7 @@ class RunRequest:
         diverged: Whether rounds are paused because the model diverged.
         measurement: The requested round that is open or comes next, or None.
         best: The best score of the run so far. It is kept only for early stopping.
+        repeats_at: When the finished run starts again, in unix milliseconds, or 0.
     """
 
     desired_state: DesiredState = DesiredState.NOTHING
@@ -88,6 +90,7 @@ class RunRequest:
     diverged: bool = False
     measurement: MeasurementRequested | None = None
     best: Best = field(default_factory=Best)
+    repeats_at: int = field(default=0, metadata=SPARSE)
 
 
 # --- Events -----------------------------------------------------------------------------------------------------------
@@ -219,10 +222,17 @@ class CommitStored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepStored:
-    """The round's version is stored; ``score`` is compared with the target, and None if nothing was measured."""
+    """The round's version is stored.
+
+    Attributes:
+        version: Its number.
+        score: The score to compare with the target, or None if nothing was measured.
+        evaluate_if_last: Whether an evaluation round follows if this version ends the run.
+    """
 
     version: int
     score: Score | None
+    evaluate_if_last: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return self.round.expires
         if self.state is State.WAITING:
             return self._opens_at if self._fleet_is_ready() else self._requirement.next_deadline()
-        return None
+        return self.next_round or None
 
     @property
     def failures(self) -> int:
@@ -161,7 +161,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def next_round(self) -> int:
-        """When the next round opens, in unix milliseconds, or 0 unless the interval is the only thing delaying it."""
+        """When the next round opens, in unix milliseconds, or 0 unless only the schedule delays it."""
+        if self.state is State.FINISHED:
+            return self.run.repeats_at
         return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
 
     @property
@@ -171,11 +173,20 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def _is_finished(self) -> bool:
-        """Whether the run has made its rounds, reached its target or stopped early, and was not paused since."""
+        """Whether the run is complete, and was not paused since."""
+        return self.run.desired_state is DesiredState.ROUNDS and self._is_complete
+
+    @property
+    def _is_complete(self) -> bool:
+        """Whether the run has made its rounds, reached its target or stopped early."""
         config = self.run.config
-        return self.run.desired_state is DesiredState.ROUNDS and (
-            self.reached or 0 < config.rounds <= self.made or self.run.best.is_final(config.early_stopping)
-        )
+        return self.reached or 0 < config.rounds <= self.made or self.run.best.is_final(config.early_stopping)
+
+    @property
+    def has_rounds_left(self) -> bool:
+        """Whether the run's limit allows another round, now or when it repeats."""
+        config = self.run.config
+        return bool(config.repeat) or not 0 < config.rounds <= self.made
 
     @property
     def reached(self) -> bool:
@@ -319,8 +330,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _idle(self, now: int) -> list[Instruction]:
         """Enter the state between rounds; open the next round if the fleet is ready and the interval is over."""
         self.round = None
+        stored = self._run_again() if 0 < self.run.repeats_at <= now else []
         self.state = self._idle_state()
-        stored = self._follow_policy()
+        stored += self._follow_policy()
         self._adjust_for_clock_change(now)
         self._update_requirement(now)
         if self.state is not State.WAITING or now < self._opens_at or not self._fleet_is_ready():
@@ -370,7 +382,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _check_clock(self, now: int) -> list[Instruction]:
         """Close a round that has expired, or open the next one if it is due."""
-        if self.state is State.WAITING:
+        if self.state is State.WAITING or self.next_round:
             return self._idle(now)
         if self.state is not State.COLLECTING or self.round is None:
             return []
@@ -455,7 +467,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Let a finished run start again after the open round; a paused one waits for its operator."""
         if not self._is_finished:
             return []
-        self.run = replace(self.run, first_round=self.last_round + 1, best=Best())
+        self.run = replace(self.run, first_round=self.last_round + 1, best=Best(), repeats_at=0)
         self.made, self._score = 0, None
         return [StoreRun()]
 
@@ -552,10 +564,26 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.made += 1
         self._score = event.score
         self._failures = self._timeouts = 0
-        stored: list[Instruction] = []
+        before = self.run
         if self.run.config.early_stopping:
-            self.run, stored = replace(self.run, best=self.run.best.after(event.score, event.version)), [StoreRun()]
+            self.run = replace(self.run, best=self.run.best.after(event.score, event.version))
+        if self._is_complete:
+            self._end_run(now, evaluate=event.evaluate_if_last)
+        stored = [StoreRun()] if self.run != before else []
         return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now, self.run.config.interval)]
+
+    def _end_run(self, now: int, *, evaluate: bool) -> None:
+        """Schedule the next run, and an evaluation of the last version before the devices' data change."""
+        config = self.run.config
+        if config.repeat:
+            self.run = replace(self.run, repeats_at=now + round(1000 * config.repeat))
+        if evaluate and not self.run.measurement:
+            # This replaces the evaluation that drift detection makes at the end of a run.
+            watch = config.drift is not None and bool(config.drift.interval)
+            request = MeasurementRequested(
+                fraction=config.selection.fraction, labels=config.selection.labels, watch=watch
+            )
+            self.run, self.measurement_requested = replace(self.run, measurement=request), now
 
     def _record_attendance(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""

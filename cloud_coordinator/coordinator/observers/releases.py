@@ -121,7 +121,7 @@ class ReleaseObserver(Observer):
             last, kept = True, self.context.store.version(best.version)
             if kept is not None and kept.file is not None:
                 base = made = kept
-        log = self.registry.releases.rescored(monitor, self.registry.metrics_of)
+        log = self.registry.baselines_for(base, monitor)
         caught_up = self.registry.has_caught_up(base, monitor, self._config.tolerance)
         chosen = candidate(log, self._config, base=base, made=made, last=last, monitor=monitor, caught_up=caught_up)
         return None if chosen is None or self.registry.collapse_of(chosen, monitor) else chosen
@@ -203,7 +203,7 @@ class ReleaseObserver(Observer):
             collapse = registry.collapse_of(scored, monitor) if is_due else ""
             if collapse:
                 return [f"releases are blocked: {collapse}. {self._way_out(monitor)}"]
-        log = registry.releases.rescored(scores[0][1].metric, registry.metrics_of)
+        log = registry.baselines_for(scored, scores[0][1].metric)
         return [blocked(log, self._config, scores, promote)]
 
     def _way_out(self, monitor: Metric | None) -> str:

@@ -73,7 +73,7 @@ class LatestModel:
         agreed = consensus(pooled, votes or (), minimum=closed.config.aggregation.minimum_sums)
         measured = metrics.of_devices(agreed, votes)
         return Reports(
-            base=replace(self.version, metrics=self.version.metrics | measured),
+            base=replace(self.version, metrics=self.version.metrics | measured | self.registry.data_shift(measured)),
             metrics=metrics,
             pooled=pooled,
             agreed=agreed,

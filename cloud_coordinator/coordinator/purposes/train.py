@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard, Judgment
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, training_purpose
+from fleetfed.cloud_coordinator.coordinator.training.shift import shift_of
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.control import aborts
@@ -105,7 +106,8 @@ class TrainingRounds(PurposeHandler):
             return Finish(None, partial(events.StepFailed, str(error)))
         reports = self.latest.reports(closed, made.meta)
         made = replace(made, meta=reports.agreed)
-        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock())
+        shift = shift_of(reports.base.metrics)
+        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock(), shift=shift)
         is_good = not judgment.divergence and not judgment.ruin
         result = self._committed(closed, made, reports, began=began) if is_good else None
 
@@ -142,7 +144,17 @@ class TrainingRounds(PurposeHandler):
         _log.info(
             "round %d: version %d from %d devices: %s", record.number, version.version, record.participants, values
         )
-        return events.StepStored(version=version.version, score=Score.of(record.report))
+        return events.StepStored(
+            version=version.version, score=Score.of(record.report), evaluate_if_last=self._tracks_data_shift(result)
+        )
+
+    def _tracks_data_shift(self, result: ClosedRound) -> bool:
+        """Return whether held-out scores judge this model, and its next run is likely to see other data."""
+        score = Score.of(result.record.report)
+        # An evaluation would spend privacy budget.
+        if score is None or not score.held_out or result.config.privacy is not None:
+            return False
+        return bool(result.config.repeat) or self.latest.card.series is not None
 
     def _forget_old_files(self) -> None:
         self.context.store.forget_files(keep=self.context.config.storage.keep_versions)

@@ -6,7 +6,8 @@ than the best release before it, by the validation set or else by the devices' h
     a version ── not worse ──► canary on some devices ── after a while, few hold it back ──► active for all
                                       └─ many hold it back ──► worse: the release before is active again
 
-Scores that too few sums confirm block only a version that has collapsed (`collapse`).
+Scores that too few sums confirm block only a version that has collapsed (`collapse`). Held-out scores from
+older data are adjusted before any comparison (`training.shift`).
 
 Only a fleet's first trained model is released without these checks. Publishing or rolling back a model changes what is
 trained. Its versions then need a score comparable with the active release's, or an operator who promotes them.
@@ -228,6 +229,17 @@ class ReleaseLog:
             return replace(record, score=score.value, metric=_name(score)) if score and score.confirmed else record
 
         return replace(self, records=tuple(map(rescore, self.records)))
+
+    def with_held_out_scores(self, metrics_of: Callable[[int], Mapping[str, float]]) -> ReleaseLog:
+        """Return the releases with the confirmed held-out scores that ``metrics_of`` has for their versions."""
+
+        def update(record: ReleaseRecord) -> ReleaseRecord:
+            score = Score.of(metrics_of(record.release.version))
+            if score is None or not score.confirmed or record.metric != score.metric.of_holdout:
+                return record
+            return replace(record, score=score.value) if score.held_out else record
+
+        return replace(self, records=tuple(map(update, self.records)))
 
     def revalidated(self, scores: Mapping[int, Score | None]) -> ReleaseLog:
         """Replace all baseline scores with these scores on a new validation set, by version."""

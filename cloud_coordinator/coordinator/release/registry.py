@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, Release
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
+from fleetfed.cloud_coordinator.coordinator.training.shift import DATA_SHIFT, at_shift, shift_between, shift_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -103,7 +104,7 @@ class ModelRegistry:
         score = held_out_score(record.metrics, monitor)
         if start is None or start.origin is not Origin.ROLLBACK or score is None:
             return False
-        released = held_out_score(self.metrics_of(self.released_version), score.metric)
+        released = held_out_score(self._comparable_with(record.metrics)(self.released_version), score.metric)
         if released is None or released.confirmed:
             return False
         return worse_by(released.value, score.value, score.metric) <= tolerance
@@ -138,7 +139,8 @@ class ModelRegistry:
 
     def _collapse_against(self, record: VersionRecord, others: Iterable[int], monitor: Metric | None) -> str:
         chance = chance_of(self.versions.card(record))
-        found = collapse(record.metrics, map(self.metrics_of, others), chance=chance, monitor=monitor)
+        references = map(self._comparable_with(record.metrics), others)
+        found = collapse(record.metrics, references, chance=chance, monitor=monitor)
         return found and f"version {record.version} {found}"
 
     def rollback_obstacle(self, monitor: Metric | None) -> str:
@@ -162,22 +164,56 @@ class ModelRegistry:
         if not is_of_round and is_untrained(unwrap(release.file, blobs.get(release.file.digest)), card):
             return "is untrained"
         # A release has not collapsed just because later ones are better.
-        before = self.releases.before(record)
+        before = self._on_same_data(self.releases.before(record), metrics)
         score = Score.of(metrics, monitor)
         if score is not None and before.is_worse(score, large_fall(score.metric)):
             return f"has {score.metric} {score.value:.4g}, which is far worse than an earlier release"
         earlier = [number for number in before.reference_versions(self.metrics_of) if number < release.version]
-        return collapse(metrics, map(self.metrics_of, earlier), chance=chance_of(card), monitor=monitor)
+        return collapse(metrics, map(self._comparable_with(metrics), earlier), chance=chance_of(card), monitor=monitor)
 
     def metrics_of(self, version: int) -> dict[str, float]:
         """Return the metrics of a version, or none if it is unknown."""
         record = self.context.store.version(version)
         return {} if record is None else record.metrics
 
+    def baselines_for(self, record: VersionRecord, monitor: Metric) -> ReleaseLog:
+        """Return the releases with scores that this version's can be compared with. Do not store them."""
+        return self._on_same_data(self.releases.rescored(monitor, self.metrics_of), record.metrics)
+
+    def _on_same_data(self, log: ReleaseLog, metrics: Mapping[str, float]) -> ReleaseLog:
+        return log.with_held_out_scores(self._comparable_with(metrics)) if shift_of(metrics) else log
+
+    def _comparable_with(self, metrics: Mapping[str, float]) -> Callable[[int], Mapping[str, float]]:
+        """Return a `metrics_of` that estimates the scores on the data of these metrics."""
+        return lambda version: at_shift(self.metrics_of(version), shift_of(metrics))
+
+    def data_shift(self, measured: Mapping[str, float]) -> dict[str, float]:
+        """Return the latest version's data shift after a new measurement, as a metric; or nothing if it stays 0."""
+        latest = self.versions.recent[0]
+        shift = shift_of(latest.metrics)
+        inherited = shift_of(self.metrics_of(latest.source or latest.parent))
+        change = self._change_of_data(latest, measured)
+        updated = max(inherited, shift + change)
+        return {DATA_SHIFT: updated} if updated or shift else {}
+
+    def _change_of_data(self, record: VersionRecord, measured: Mapping[str, float]) -> float:
+        """Return the shift since a version was last scored, or 0 if its scores cannot show one."""
+        before, after = held_out_score(record.metrics, None), held_out_score(measured, None)
+        if before is None or after is None or before.metric is not after.metric:
+            return 0.0
+        released = Score.of(self.metrics_of(self.released_version))
+        needs_confirmation = after.confirmed or (released is not None and released.confirmed)
+        if needs_confirmation and not (before.confirmed and after.confirmed):
+            return 0.0
+        change = shift_between(before, after)
+        # What is harder for a collapsed model need not be harder for a good one.
+        return 0.0 if change > 0 and self.collapse_of(record, None) else change
+
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
         base = self.versions.recent[0]
         merged = {name: value for name, value in base.metrics.items() if not metrics or name != UNCONFIRMED} | metrics
+        merged |= self.data_shift(metrics)
         self.versions.recent[0] = replace(base, metrics=merged)
         self.context.store.set_metrics(base.version, merged)
 

@@ -85,6 +85,7 @@ class RoundConfig:
         early_stopping: The number of rounds without a better ``monitor`` after which the run finishes. 0 disables early
             stopping.
         interval: The pause between rounds, in seconds.
+        repeat: The time in seconds after which a finished run starts again, such as 604800 for a week. 0 means never.
         start_when: The number of devices that must be ready or asleep before a round opens. The threshold drops when
             devices are revoked or have been offline for more than 15 seconds. In any case, a round opens only if a site
             can reach its cohort.
@@ -120,6 +121,7 @@ class RoundConfig:
     target: Annotated[float, Range(0.0, 1e30)] = 0.0
     early_stopping: Annotated[int, Range(0, 1_000_000)] = 0
     interval: Seconds = 0.0
+    repeat: Seconds = 0.0
     start_when: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     quorum_fraction: Fraction = 0.8
     quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
@@ -147,6 +149,10 @@ class RoundConfig:
                 f"training.seconds ({self.training.seconds:g} s) leaves too little time to send updates before "
                 f"`deadline` ({self.deadline:g} s). Raise `deadline` to {self.training.seconds * TRAINING_MARGIN:g} or "
                 "more."
+            )
+        if self.repeat and not (self.rounds or self.target or self.early_stopping):
+            raise ConfigError(
+                "`repeat` needs a run that finishes, but `rounds` is 0 (no limit). Set `rounds`, or set `repeat` to 0."
             )
         cap = self.selection.cohort_cap
         for name, needed in self.minimum_contributors.items():

@@ -31,9 +31,11 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Annotated, Final
 
+from fleetfed.cloud_coordinator.coordinator.training.shift import shifted
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
+from fleetfed.shared.wire.metric import Metric
 
 SPAN: Final = 5
 """Versions in a row that must reach a level before the model has held it."""
@@ -79,6 +81,7 @@ class Quality:
         confirmed: Whether enough masked sums report it that no single device can have made it up.
         is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
             the first round may ruin the model before a second version can reach that score.
+        shift: The data shift at which it was measured; see `training.shift`.
     """
 
     version: int
@@ -92,6 +95,7 @@ class Quality:
     guessing: float
     confirmed: bool = True
     is_pretrained: bool = False
+    shift: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +118,7 @@ class Standing:
         largest_fall: The largest drop in accuracy from the last of the `recent` versions.
         largest_loss: The largest loss of any version.
         low: Low versions in a row, up to the last one.
+        shift: The data shift that these scores refer to.
     """
 
     on: MeasuredOn = MeasuredOn.NOTHING
@@ -122,6 +127,7 @@ class Standing:
     largest_fall: Fraction = 0.0
     largest_loss: Annotated[float, Range(0.0, 1e308)] = 0.0
     low: Count = 0
+    shift: Annotated[float, Range(0.0, 1e308)] = field(default=0.0, metadata=codec.SPARSE)
 
     @property
     def reached(self) -> float:
@@ -174,6 +180,7 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
     """Judge one more version of a model."""
     if quality.on is not standing.on:
         standing = Standing(on=quality.on)
+    standing = _on_same_data(standing, quality)
     if explosion := loss_explosion(standing, quality):
         return DivergenceVerdict(standing, explosion)
     accuracy, lost = quality.accuracy or 0.0, _lost_level(standing, quality)
@@ -199,6 +206,30 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
     # While there are few versions, their level is only what they have in common so far.
     level = max(held, standing.level) if len(standing.recent) >= SPAN else held
     return DivergenceVerdict(replace(standing, recent=recent, level=level, low=0))
+
+
+def _on_same_data(standing: Standing, quality: Quality) -> Standing:
+    """Return the standing to expect on the data of a new measurement, if these are harder."""
+    harder_by = quality.shift - standing.shift
+    if harder_by <= 0:
+        return standing
+    recent = tuple(
+        replace(
+            each,
+            accuracy=shifted(each.accuracy, Metric.ACCURACY, harder_by),
+            error=shifted(each.error, Metric.ERROR, harder_by),
+        )
+        for each in standing.recent
+    )
+    # A loss may grow with the square of the error.
+    explained_loss = min(shifted(standing.largest_loss, Metric.LOSS, 2 * harder_by), quality.loss or 0.0)
+    return replace(
+        standing,
+        recent=recent,
+        level=shifted(standing.level, Metric.ACCURACY, harder_by),
+        largest_loss=max(standing.largest_loss, explained_loss),
+        shift=quality.shift,
+    )
 
 
 def loss_explosion(standing: Standing, quality: Quality) -> str:

@@ -58,6 +58,7 @@ _SCHEDULE: Final = frozenset(
         "target",
         "early_stopping",
         "interval",
+        "repeat",
         "start_when",
         "quorum_fraction",
         "quorum_minimum",
@@ -170,7 +171,7 @@ class DivergenceGuard:
         standing = Standing() if quality is None else judge(Standing(), quality).standing
         self.keep(GuardState(standing=standing, good=state.good, latest=state.good))
 
-    async def judge(self, made: RoundVersion, *, number: int, config: RoundConfig, now: int) -> Judgment:
+    async def judge(self, made: RoundVersion, *, number: int, config: RoundConfig, now: int, shift: float) -> Judgment:
         """Judge the model after a round's step, before the version is stored.
 
         Args:
@@ -178,11 +179,13 @@ class DivergenceGuard:
             number: The number of the round.
             config: The configuration of the round.
             now: The current time, in unix milliseconds.
+            shift: The data shift at which the devices have measured.
         """
         state, used, base = self._load(), self._harmful(config), self._versions.recent[0]
         quality = self._quality(made, base)
         if quality is None:
             return Judgment(state=replace(state, latest=used))
+        quality = replace(quality, shift=shift)
         standing = state.standing if quality.confirmed else state.last_standing
         verdict = judge(standing, quality)
         score = _course_score(made.record, quality, config.monitor)
@@ -216,7 +219,9 @@ class DivergenceGuard:
             if score is not None:
                 state = replace(state, course=state.course.after(score.value))
             accepted = self._accept(state, verdict.standing, quality, config)
-            return Judgment(state=replace(accepted, good=state.latest if before else used, latest=used))
+            made_with = state.latest if before else used
+            good = state.good if verdict.standing.low else made_with
+            return Judgment(state=replace(accepted, good=good, latest=used))
         guilty, blamed = (base.round, state.latest) if before else (number, used)
         restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
         return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)

@@ -47,8 +47,9 @@ class Site(ScriptedGateway):
     claim, moves = HONEST, True
 
     def train(self, plan: Plan, plan_hash: Digest, ring: Ring, *, seed: int = 0) -> list[Update]:
-        honest, count = ring.meta.encode(HONEST), np.uint64(len(self.devices))
-        lie = count * ring.meta.encode(self.claim) - (count - np.uint64(1)) * honest
+        untrained: dict[str, Any] = {} if ring.layout.dimension else {"weight": 1, "clipped": (), "log2_rms": ()}
+        honest, count = ring.meta.encode(replace(HONEST, **untrained)), np.uint64(len(self.devices))
+        lie = count * ring.meta.encode(replace(self.claim, **untrained)) - (count - np.uint64(1)) * honest
         return [
             self.update(
                 device,
