@@ -32,7 +32,7 @@ from typing import Any, Final
 import numpy as np
 
 import fleetfed
-from bench.learning.imported_pictures import compare_forgetting, compare_inputs, int8_accuracy, time_write_backs
+from bench.support.imported_pictures import compare_forgetting, compare_inputs, int8_accuracy, time_write_backs
 from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.model.interpreter import Adam, Model

@@ -26,8 +26,8 @@ import numpy as np
 from sklearn.metrics import f1_score, roc_auc_score
 
 import fleetfed
-from bench.learning import sensor_logs
-from bench.learning.sensor_logs import HOUR, Logs
+from bench.support import sensor_logs
+from bench.support.sensor_logs import HOUR, Logs
 from fleetfed.sdk.backtest.exports import Hints, read_exports
 from fleetfed.sdk.backtest.figures import during_faults, faults_of, summarize
 from fleetfed.sdk.backtest.machine import MachineLog, ReplayedMachine
