@@ -22,11 +22,16 @@ class Pump:
         self._rng, self._stop = np.random.default_rng(0), threading.Event()
         self.client = paho.Client(CallbackAPIVersion.VERSION2)
         self.client.on_connect = self._subscribe
-        self.client.on_message = lambda _c, _u, each: self.received[each.topic].append(json.loads(each.payload))
+        self.client.on_message = self._receive
         self.client.connect("127.0.0.1", port)
         self.client.loop_start()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
+
+    def _receive(self, _client: object, _data: object, message: paho.MQTTMessage) -> None:
+        # `check` tests the broker with an empty message.
+        if message.payload:
+            self.received[message.topic].append(json.loads(message.payload))
 
     def _subscribe(self, *_: object) -> None:
         self.client.subscribe("fleetfed/#", 1)
