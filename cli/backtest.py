@@ -26,16 +26,18 @@ if TYPE_CHECKING:
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
 _DESCRIPTION: Final = "detector.toml"
-_UNITS: Final = {"d": 86_400, "h": 3600, "min": 60, "s": 1}
 
 
 def _seconds(_context: click.Context, _option: click.Parameter, text: str | None) -> float:
+    extras.require("demo", "fleetfed.device", purpose="a backtest")
+    from fleetfed.sdk.backtest.timeline import UNITS
+
     if text is None or text == "0":
         return 0.0
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(d|h|min|s)", text)
     if not match:
         raise click.BadParameter(f"expected a duration such as 7d, 12h, 30min or 400s, but got {text!r}")
-    return float(match[1]) * _UNITS[match[2]]
+    return float(match[1]) * UNITS[match[2]]
 
 
 @click.command(
@@ -79,7 +81,7 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
 @click.option("--time-column", help="Column with the time.")
 @click.option("--time-format", help="Format of that time, such as '%d/%m/%Y %H:%M'.")
 @click.option("--machine-column", help="Column that names the machine.")
-@click.option("--label-column", help="Column that marks faults. Any value but normal, 0, false or nothing is one.")
+@click.option("--label-column", help="Column that marks faults, or none. Values such as normal, ok, 0 and no do not.")
 @click.option(
     "--files",
     type=click.Choice(["machines", "parts"]),
@@ -107,17 +109,15 @@ def backtest(
 
     The results are a description for `fleetfed init --model`, a table of the alarms, and a page with plots.
     """
-    extras.require("demo", "fleetfed.device", "matplotlib", purpose="a backtest")
+    extras.require("demo", "matplotlib", purpose="a backtest")
     from fleetfed.sdk.backtest import exports, figures, replay, report
     from fleetfed.sdk.models import as_run
 
-    if model and (hints["channels"] or hints["period"]):
-        raise click.UsageError("--model specifies the channels and the period. Omit --channel and --period")
     directory = _new_directory(out)
     data, configured_margin = _read_settings(settings) if settings else (None, ANOMALY_MARGIN)
     start = as_run(model, seed=seed) if model else None
     series = replay.series_of(start.card) if start else None
-    given = exports.Hints(**{name: value for name, value in hints.items() if value})
+    given = exports.Hints(learn=learn, **{name: value for name, value in hints.items() if value})
     with _progress("Reading", is_shown=not as_json) as progress:
         read = exports.read_exports(logs, given, series=series, config=data, progress=progress)
     if not as_json:
@@ -131,6 +131,7 @@ def backtest(
         result = replay.replay(start, read.machines, options, progress)
 
     counted = {kind: figures.summarize(result, kind) for kind in result.results}
+    result.warnings.extend(report.advice(counted[replay.DETECTOR]))
     alarms = figures.list_alarms(result, replay.DETECTOR)
     assumptions = [*read.assumptions, *result.notes]
     page = report.page(result, counted, alarms, assumptions)
@@ -204,11 +205,11 @@ def _read_settings(path: Path) -> tuple[DataConfig, float]:
     if not isinstance(data, dict):
         raise ConfigError(f"{path} has no [data] table. Pass a device's settings, or use --model for a description")
     sensors = data.get("sensors")
-    if isinstance(sensors, dict):
-        # The logs take the place of the broker.
-        data["sensors"] = {name: value for name, value in sensors.items() if name not in ("broker", "results")}
+    if not (isinstance(sensors, dict) and "broker" in sensors):
+        # The logs take the place of the file.
+        data["path"] = "."
     release = config.build(ReleaseConfig, tables.get("release", {}), where=str(path))
-    return config.build(DataConfig, data | {"path": "."}, where=str(path), base=path.parent), release.anomaly_margin
+    return config.build(DataConfig, data, where=str(path), base=path.parent), release.anomaly_margin
 
 
 @contextmanager

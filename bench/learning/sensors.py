@@ -104,6 +104,7 @@ def score_alarms(backtest: Backtest, kind: str) -> Scores:
     scores |= {
         "faults": found.faults,
         "faults found": found.faults_found,
+        "in an earlier alarm": found.faults_in_earlier_alarm,
         "median delay, min": (found.median_delay or 0) / 60,
         "faults' time in alarm": found.fault_time_in_alarm or 0,
     }

@@ -92,30 +92,34 @@ class Decoder:
         if lacking and lacking + others == len(documents):
             self.skipped[name, Cause.NO_FIELD] += lacking
 
-    def _note_sender(self, machine: str, name: str, document: Any, field: str, now: float) -> None:
+    def _unselected(self, name: str, document: Any, field: str) -> dict[str, str]:
+        """Return the names in a record that ``where`` leaves open. Raise `SkippedError` if it may be any tag."""
         where = self._config.channels[name].where
         sender = selection.sender_of(document, field)
         unselected = {path: text for path, text in sender.items() if path not in where and path not in self._fields}
         # A list of changed tags may hold only one, so its first message already needs a selector.
-        is_tag = isinstance(document, payloads.BatchRecord) and field.lower() in selection.VALUE_KEYS
-        if is_tag and unselected and not where:
-            self.senders[name].fields = sorted(unselected)
-            raise SkippedError(Cause.AMBIGUOUS)
-        self.senders[name].note(machine, unselected, now)
-        if is_tag and document.get("q") is False:
-            raise SkippedError(Cause.BAD_QUALITY)
+        if isinstance(document, payloads.BatchRecord) and field.lower() in selection.VALUE_KEYS:
+            selectors = {path.partition(".")[0] for path in where} - {"q"}
+            if not document.own_keys.isdisjoint(unselected) and document.own_keys.isdisjoint(selectors):
+                self.senders[name].fields = sorted(unselected)
+                raise SkippedError(Cause.AMBIGUOUS)
+        return unselected
 
     def _reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
         source, demand = self._config.channels[name], self.demands[name]
         # Without a `field`, the value is bare or has the channel's name.
         field = source.field or (name if isinstance(document, dict) else "")
-        self._note_sender(machine, name, document, field, now)
+        sender = self._unselected(name, document, field)
+        if selection.has_bad_quality(document, field):
+            raise SkippedError(Cause.BAD_QUALITY)
         value = payloads.number_of(payloads.pick(document, field), source.scale, source.offset)
         time = payloads.time_of(document, source.time) if source.time else now
         if not max(EARLIEST, now - self._config.keep_seconds) <= time <= now + AHEAD:
             raise SkippedError(Cause.BAD_TIME)
         if not demand.low <= value <= demand.high:
             raise SkippedError(Cause.OUT_OF_RANGE)
+        # A message that is not stored must not make the real sender ambiguous.
+        self.senders[name].note(machine, sender, now)
         return Reading(machine, name, time, value)
 
 

@@ -168,7 +168,7 @@ class Monitor:
         else:
             fields = {"state": ResultState.OK} | self._output(time, window, series, model, found)
         if "score" not in fields:
-            self._state.rows_above = 0
+            self._state.rows_above = self._state.rows_below = 0
         version = model.about["version"] if model else 0
         return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
 
@@ -247,7 +247,7 @@ class Monitor:
     def _calibration(self, model: LoadedModel) -> tuple[float, float]:
         """Return a hash of the machine's calibration, and its margin."""
         entry = model.about["machines"][self._machine]["anomaly"]
-        return float(zlib.crc32(repr(entry).encode())), entry["margin"]
+        return float(zlib.crc32(repr(sorted(entry.items())).encode())), entry["margin"]
 
     def _threshold(self, model: LoadedModel, window: Array, usual: float) -> float:
         """Return the threshold. During an alarm, a new release must find the alarm's last window alarming too."""

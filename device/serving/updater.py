@@ -16,7 +16,7 @@ from fleetfed.shared.wire.selection import release_for
 
 FIRST_PAUSE = 10_000
 """Milliseconds until a holdback or a provisional anomaly threshold is checked again. The pause doubles each time."""
-_LONGEST_PAUSE: Final = 3_600_000
+LONGEST_PAUSE: Final = 3_600_000
 
 
 class ApplicationUpdater:
@@ -65,7 +65,7 @@ class ApplicationUpdater:
             now: The time in unix milliseconds.
             reuse: The same as for `choose`.
         """
-        self._retry_at, self._pause = now + self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        self._retry_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
         if not reuse:
             self._keep_received()
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)

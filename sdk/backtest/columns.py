@@ -28,10 +28,11 @@ class Hints:
         time_column: the column of the time, or ``Date+Time`` for two.
         time_format: a format of `strptime`, for the whole time or only the date.
         machine_column: the column that names the machine.
-        label_column: the column that marks faults.
+        label_column: the column that marks faults, or ``none``.
         period: the seconds between the model's rows.
         channels: the columns or tags to keep, even if they are constant.
         files: ``machines`` if each file is a machine, or ``parts`` if all belong to one.
+        learn: the seconds from which a description is proposed.
     """
 
     time_column: str = ""
@@ -41,6 +42,7 @@ class Hints:
     period: float = 0
     channels: Sequence[str] = ()
     files: str = ""
+    learn: float = 0
 
 
 def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> list[ChannelSource]:
@@ -94,6 +96,8 @@ def choose_labels(layouts: Sequence[Layout], given: str, notes: list[str]) -> li
     Raises:
         ConfigError: no file has the given column.
     """
+    if given == "none":
+        return [""] * len(layouts)
     labels = [layout.find([key_of(split_unit(given)[0])] if given else LABEL_KEYS) for layout in layouts]
     if given and not any(labels):
         named_column(layouts[0], given, "--label-column")

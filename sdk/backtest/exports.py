@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,7 +32,8 @@ from fleetfed.shared.model.series import Series
 __all__ = ["Exports", "Hints", "read_exports"]
 
 _SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
-_HEALTHY: Final = frozenset({"no", "none", "ok", "good", "healthy", "off"})
+_STRAY_SECONDS: Final = 365 * 86_400
+_MOST_STRAY: Final = 0.01
 _PROGRESS_RECORDS: Final = 5000
 
 
@@ -91,6 +93,8 @@ def read_exports(
     groups = group_parts(parts, hints.files, notes) if parts else {}
     joined = {name: readings for name, group in sorted(groups.items()) if (readings := _join(group, skipped))}
     _check_readings(joined, logs[0].layout, skipped)
+    joined = {name: _without_stray_times(readings, skipped) for name, readings in joined.items()}
+    notes.append(_describe_span(joined))
     if series is None:
         description, period, channels = propose(list(joined.values()), units, hints, notes)
     else:
@@ -145,6 +149,10 @@ def _open(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
         raise ConfigError(f"{', '.join(map(str, paths))}: found no rows. Pass CSV files with a header, or JSON Lines")
     if any(layout.thousands == "." for layout in layouts):
         notes.append("Numbers have decimal commas.")
+    if any(layout.thousands == "," and layout.has_commas for layout in layouts):
+        notes.append("Commas in numbers separate thousands.")
+    if any(not layout.thousands and layout.has_commas for layout in layouts):
+        notes.append("The comma in a number such as 1,234 is taken as a decimal comma.")
     return layouts
 
 
@@ -249,6 +257,24 @@ def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
     return joined
 
 
+def _without_stray_times(readings: dict[str, Array], skipped: Skipped) -> dict[str, Array]:
+    """Skip a few readings that are over a year from all others, such as those of a logger whose clock was not set."""
+    times = max(readings.values(), key=len)["time"]
+    outer = int(_MOST_STRAY * len(times))
+    first, last = times[outer] - _STRAY_SECONDS, times[-1 - outer] + _STRAY_SECONDS
+    kept = {name: each[(each["time"] >= first) & (each["time"] <= last)] for name, each in readings.items()}
+    for name, each in readings.items():
+        if len(kept[name]) < len(each):
+            skipped[name, Cause.BAD_TIME] += len(each) - len(kept[name])
+    return {name: each for name, each in kept.items() if len(each)}
+
+
+def _describe_span(machines: dict[str, dict[str, Array]]) -> str:
+    ends = np.concatenate([each["time"][[0, -1]] for readings in machines.values() for each in readings.values()])
+    first, last = (datetime.fromtimestamp(each, UTC) for each in (ends.min(), ends.max()))
+    return f"The logs run from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}. If that is wrong, pass --time-format."
+
+
 def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
     """Ask if most of a channel's readings are lost. An hour that daylight saving time repeats is far less."""
     for (name, cause), count in skipped.items():
@@ -271,7 +297,7 @@ def _labels(parts: list[Part], period: float) -> list[Stretch]:
     """Return a machine's labels in order. A fault that spans two files is one stretch."""
     merged: list[Stretch] = []
     for stretch in sorted(each for part in parts for each in part.reader.stretches(part.machine, period)):
-        if stretch.label.lower() in _HEALTHY:
+        if stretch.is_normal:
             stretch = stretch._replace(label="normal")
         if merged and merged[-1].label == stretch.label and stretch.since <= merged[-1].before + period:
             merged[-1] = merged[-1]._replace(before=max(stretch.before, merged[-1].before))

@@ -49,6 +49,7 @@ class Figures:
         time_in_alarm, worst_month: their share of that time, and of the worst calendar month with a week of it.
         time_missing, time_stuck: the shares without a score, because a sensor was missing or stuck.
         faults, faults_found: the labeled faults in the replay, and those during which an alarm was open.
+        faults_in_earlier_alarm: the found faults whose alarm began before them, and so may have another cause.
         median_delay: from the start of a found fault to its alarm.
         fault_time_in_alarm: the share of the faults' time with an alarm.
         false_alarms: the alarms that overlap no labeled fault. Without labels, these are all.
@@ -64,6 +65,7 @@ class Figures:
     time_stuck: float | None
     faults: int
     faults_found: int
+    faults_in_earlier_alarm: int
     median_delay: float | None
     fault_time_in_alarm: float | None
     false_alarms: int
@@ -136,12 +138,17 @@ def summarize(backtest: Backtest, kind: str) -> Figures:
         time_stuck=_share(results["state"] == STATES.index(ResultState.STUCK)),
         faults=len(delays),
         faults_found=len(found),
+        faults_in_earlier_alarm=sum(_faults_within(backtest.logs[each.machine], each) for each in alarms),
         median_delay=float(np.median(found)) if found else None,
         fault_time_in_alarm=_share(np.concatenate(in_faults)),
         false_alarms=sum(not each.fault for each in alarms),
         false_time_in_alarm=_share(np.concatenate(outside_faults)),
         longest_false_alarm=longest * period,
     )
+
+
+def _faults_within(log: MachineLog, alarm: Alarm) -> int:
+    return sum(alarm.since < each.since <= alarm.before - log.series.period for each in faults_of(log))
 
 
 def _delays(log: MachineLog, results: Array) -> list[float | None]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ import numpy as np
 
 from fleetfed.device.sensors.messages import ResultState
 from fleetfed.device.sensors.monitor import Monitor
-from fleetfed.device.serving import calibration
+from fleetfed.device.serving import calibration, updater
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
@@ -31,8 +32,6 @@ RESULT: Final = np.dtype([("time", "f8"), ("state", "u1"), ("score", "f4"), ("al
 """One `SensorResult`. ``state`` is an index into `STATES`. Without a score, that is NaN and ``channel`` is -1."""
 STATES: Final = tuple(ResultState)
 _BATCH_VALUES: Final = 1 << 19
-_CHECK_SECONDS: Final = 3600.0
-"""How often a device looks for a better calibration."""
 _MOST_ROWS: Final = 100_000_000
 
 
@@ -42,7 +41,7 @@ class MachineLog:
     Attributes:
         recording, series: as given.
         grid: the machine's rows.
-        rows: the numbers of those in which its first channel has a value.
+        rows: the numbers of those in which any channel has a value.
 
     Raises:
         ConfigError: a channel has no valid reading.
@@ -52,10 +51,10 @@ class MachineLog:
         self.recording = recording
         self.series = series
         self.grid = Grid(series, recording)
-        self.rows = self.grid.recorded_rows(_MOST_ROWS)
+        self.rows = reduce(np.union1d, (self.grid.recorded_rows(_MOST_ROWS, at) for at in range(len(series.names))))
         silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
         if silent or not len(self.rows):
-            raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names[:1])}")
+            raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names)}")
 
     @property
     def span(self) -> tuple[float, float]:
@@ -118,11 +117,12 @@ class ReplayedMachine:
             return
         examples = self.examples(since)
         self._calibrate(model, examples, calibration.for_new_version)
+        checks = _checks_after(since)
         while len(rows := self._log.rows_between(since, before)):
             # Each row adds at most one window, so earlier checks would find nothing.
             lacking = calibration.windows_to_renew(self.entry) - examples.available
-            period = self._log.series.period
-            check = min(float(rows[0]) * period + max(lacking * period, period, _CHECK_SECONDS), before)
+            earliest = float(rows[0] + max(lacking, 1)) * self._log.series.period
+            check = min(next(each for each in checks if each >= min(earliest, before)), before)
             self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
             since = check
             if check < before:
@@ -167,3 +167,12 @@ class ReplayedMachine:
         found = release.anomaly(np.nan_to_num(windows))
         pairs = zip(found.error.tolist(), found.channel.tolist(), strict=True)
         return [Anomaly(error, found.threshold, channel) for error, channel in pairs]
+
+
+def _checks_after(time: float) -> Iterator[float]:
+    """Yield the Unix times at which a device looks for a better calibration, after a release at this time."""
+    pause = updater.FIRST_PAUSE
+    while True:
+        time += pause / 1000
+        yield time
+        pause = min(2 * pause, updater.LONGEST_PAUSE)

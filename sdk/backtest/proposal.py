@@ -38,7 +38,7 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
     Raises:
         ConfigError: no channel is usable, there are too many, or the period is unknown.
     """
-    beginnings = [_beginning(machine) for machine in machines]
+    beginnings = [_beginning(machine, hints.learn) for machine in machines]
     early = {name: [each[name] for each in beginnings if len(each.get(name, ()))] for name in units}
     objections = {name: "" if hints.channels else _objection(early[name], len(machines)) for name in units}
     kept = [name for name in units if not objections[name]]
@@ -53,7 +53,7 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
     period = hints.period or _period([steps[name] for name in kept if len(steps[name])])
     lines = ['model = "detector"', f"period = {period!r}", "", "# Narrow each range, so that error codes are outside."]
     for name, unit in units.items():
-        limit = _limit([machine[name] for machine in machines if name in machine])
+        limit = _limit(early[name])
         key = name if re.fullmatch(r"[\w-]+", name, re.ASCII) else f'"{name}"'
         quoted = json.dumps(unit[:100] if unit.isprintable() else "", ensure_ascii=False)
         table = f"unit = {quoted}, range = [{-limit:g}, {limit:g}], max_gap = {_max_gap(steps[name], period)!r}"
@@ -61,16 +61,16 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
         lines.append(f"# {line}  # {objections[name]}" if objections[name] else line)
     notes.append(f"The channels are {', '.join(kept)}, with a row every {period:g} s. See --channel and --period.")
     notes += [f"Left out as {reason}." for reason in reasons]
-    notes.append("Channels, period and gaps come from the first third, or the first week. The ranges cut off nothing.")
+    notes.append("The description comes from the first part of the logs. Its ranges are wide guesses.")
     return Proposal("\n".join(lines) + "\n", period, kept)
 
 
-def _beginning(machine: dict[str, Array]) -> dict[str, Array]:
-    """Return the first third of the time or the first week, but never less than a few readings."""
+def _beginning(machine: dict[str, Array], learn: float) -> dict[str, Array]:
+    """Return the first ``learn`` seconds, or else the first third of the time or the first week."""
     times = max(machine.values(), key=len)["time"]
     # One reading with a wrong clock must not be the whole beginning.
     start = times[min(_STRAY_READINGS, len(times) - 1)]
-    end = start + min(_WEEK, (times[-1] - start) / 3)
+    end = start + (learn or min(_WEEK, (times[-1] - start) / 3))
     return {name: each[: np.searchsorted(each["time"], end, side="right")] for name, each in machine.items()}
 
 
@@ -114,6 +114,6 @@ def _max_gap(steps: Array, period: float) -> float:
 
 
 def _limit(readings: list[Array]) -> float:
-    """Return a power of ten far above all readings. A range that excludes nothing reveals nothing to the detector."""
-    largest = max([1.0, *(float(np.abs(each["value"]).max()) for each in readings)])
+    """Return a power of ten far above the first readings. A constant channel is scaled by its range."""
+    largest = max([10.0, *(float(np.abs(each["value"]).max()) for each in readings)])
     return min(10.0 ** math.ceil(math.log10(10 * largest)), _WIDEST)

@@ -153,6 +153,12 @@ def _usable_logs(recordings: Mapping[str, Recording], series: Series) -> tuple[d
             logs[name] = MachineLog(name, recording, series)
         except ConfigError as error:
             problems.append(f"{error}, so it is left out")
+            continue
+        for channel in series.channels:
+            values, (low, high) = recording.readings[channel.name]["value"], channel.range
+            if count := np.count_nonzero((values < low) | (values > high)):
+                outside = f"{count} readings of {channel.name} of {name} are outside {low:g} to {high:g}"
+                problems.append(f"{outside}, and count as missing. If they are real, widen the description's range")
     if not logs:
         reason = problems[0] if problems else "the logs have no readings"
         raise ConfigError(f"no machine has all channels: {reason}. Choose channels with --channel, or correct --model")
@@ -213,8 +219,8 @@ def _check_scored(results: Mapping[str, Array]) -> list[str]:
     """Return a warning about machines without any score. Raise `ConfigError` if that is all of them."""
     unscored = [name for name, each in results.items() if np.isnan(each["score"]).all()]
     reason = (
-        f"That needs {ENOUGH_WINDOWS} earlier windows without a gap or a stuck sensor, within data.sensors.keep_days. "
-        "Leave out rare channels with --channel, or change `max_gap` or `period` in the description"
+        f"That needs {ENOUGH_WINDOWS} earlier windows without a gap, a stuck sensor or a labeled fault, within "
+        "data.sensors.keep_days. Check --label-column, leave out rare channels with --channel, or raise `max_gap`"
     )
     if len(unscored) == len(results):
         raise ConfigError(f"no window got a score. {reason}")

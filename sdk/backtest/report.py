@@ -20,6 +20,7 @@ from fleetfed.shared.model.arrays import Array
 
 NO_LABELS: Final = "The replay has no labeled fault, so it cannot show how many faults these alarms miss."
 ALARM_COLUMNS: Final = ("machine", "start", "duration", "score", "channel", "fault")
+_TOO_MUCH: Final = 0.25
 _BINS: Final = 1200
 _MOST_ZOOMS: Final = 5
 _MOST_PLOTTED: Final = 50
@@ -50,6 +51,7 @@ def _described(figures: Figures) -> dict[str, str]:
         rows["worst month in alarm"] = percent(figures.worst_month)
     if figures.faults:
         rows["faults found"] = f"{figures.faults_found} of {figures.faults}"
+        rows["of these, in an earlier alarm"] = str(figures.faults_in_earlier_alarm)
         rows["median delay"] = "-" if figures.median_delay is None else format_duration(figures.median_delay)
         rows["faults' time in alarm"] = percent(figures.fault_time_in_alarm)
         rows["false alarms"] = str(figures.false_alarms)
@@ -58,6 +60,22 @@ def _described(figures: Figures) -> dict[str, str]:
     rows["time with a missing sensor"] = percent(figures.time_missing)
     rows["time with a stuck sensor"] = percent(figures.time_stuck)
     return rows
+
+
+def advice(figures: Figures) -> list[str]:
+    """Return warnings about figures that usually mean a wrong setup."""
+    warnings = []
+    if (figures.false_time_in_alarm or 0) > _TOO_MUCH:
+        warnings.append(
+            "much of the replay is in alarm. If the machines were healthy, the first part lacks some of their usual "
+            "states, such as a whole day. Pass a longer log, or raise --learn"
+        )
+    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _TOO_MUCH:
+        warnings.append(
+            "much of the replay has no score, because a sensor is missing or stuck. Leave it out with --channel, or "
+            "raise its `max_gap` in the description"
+        )
+    return warnings
 
 
 def strongest(alarms: Iterable[Alarm]) -> list[Alarm]:
@@ -158,7 +176,7 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
     curves["score"] = shown["time"], np.maximum(shown["score"], 0.01)
     height = 0.6 + 1.1 * len(curves)
     figure = Figure(figsize=(12, height), dpi=100)
-    edges = {"left": 0.06, "right": 0.99, "bottom": 0.5 / height, "top": 1 - 0.3 / height, "hspace": 0.35}
+    edges = {"left": 0.06, "right": 0.97, "bottom": 0.5 / height, "top": 1 - 0.3 / height, "hspace": 0.35}
     panels = figure.subplots(len(curves), sharex=True, gridspec_kw=edges)
     learned = results["time"][0] if len(results) else before
     marks = (

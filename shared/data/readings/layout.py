@@ -89,6 +89,7 @@ class Layout:
                 if cell not in ("", None):
                     cells.append(cell)
         self.thousands = log_numbers.find_thousands_separator(itertools.chain(*self.columns.values()))
+        self.thousands = self.thousands or log_numbers.find_grouping(self.columns.values())
         self.time = self._find_time()
         self.senders = [name for name in self.columns if self._names_sender(name)]
         self.tag = self.value = self.quality = ""
@@ -98,6 +99,11 @@ class Layout:
         is_certain = key_of(value) in ("value", "varvalue") or key_of(tag) == "entityid"
         if tag and value and (is_certain or set(measured) <= {value}):
             self.tag, self.value, self.quality = tag, value, self.find(_QUALITY_KEYS)
+
+    @property
+    def has_commas(self) -> bool:
+        """Whether one of the first numbers has a comma."""
+        return any(re.match(r"[+-]?\d+,\d", str(cell)) for cell in itertools.chain(*self.columns.values()))
 
     def find(self, keys: Sequence[str], among: Iterable[str] | None = None) -> str:
         """Return the column for the first of these keys that has one."""
@@ -109,6 +115,11 @@ class Layout:
         """Return whether a column begins with values of which none is a number, a switch's state or a gap."""
         cells = self.columns[column]
         return bool(cells) and not any(self._may_be_reading(cell) for cell in cells)
+
+    def holds_lasting_text(self, column: str) -> bool:
+        """Return whether a column begins with a name or a state that rarely changes."""
+        cells = self.columns[column]
+        return self.is_text(column) and 10 * len(set(map(str, cells))) <= len(cells) and not log_times.is_date(cells[0])
 
     def is_bad(self, record: Record) -> bool:
         """Return whether a historian marks a record's value as invalid. The meaning of numeric codes varies."""

@@ -29,6 +29,21 @@ def find_thousands_separator(cells: Iterable[Any]) -> str:
     return "," if has_decimal["."] else "."
 
 
+def find_grouping(columns: Iterable[list[Any]]) -> str:
+    """Return the thousands separator of a file without any clear decimal mark, or an empty string.
+
+    In a column with both 999 and 1,002, the comma groups digits. With three decimals, the first would be 999,000.
+    """
+    for cells in columns:
+        numbers = [found[1] for cell in cells if isinstance(cell, str) and (found := _QUANTITY.fullmatch(cell))]
+        marked = [each for each in numbers if not each.lstrip("+-").isdecimal()]
+        has_hundreds = any(re.fullmatch(r"[+-]?\d{3}", each) for each in numbers)
+        for mark, grouped in _GROUPED.items():
+            if has_hundreds and marked and all(map(grouped.fullmatch, marked)):
+                return mark
+    return ""
+
+
 def parse_quantity(cell: str, thousands: str) -> tuple[float, str] | None:
     """Return the number and the unit of a cell such as ``1.234,5 W``, or None if it has another form."""
     found = _QUANTITY.fullmatch(cell)

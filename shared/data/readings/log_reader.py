@@ -22,6 +22,8 @@ from fleetfed.shared.model.series import Channel
 
 _MOST_LABELS: Final = 65_536
 _MOST_ROUTES: Final = 4096
+_MOST_SPANS: Final = 256
+_OVERLAP: Final = 1.25
 _PACKED: Final = struct.Struct("<df")
 
 
@@ -36,6 +38,22 @@ class _Track:
     packed: bytearray = field(default_factory=bytearray)
     sender: tuple[str, ...] | None = None
     is_mixed: bool = False
+    spans: list[list[float]] = field(default_factory=list)
+    texts: list[Any] | None = None
+
+    def note_texts(self, texts: list[Any], time: float) -> None:
+        """Extend the span of time in which the log's unused text columns have these values."""
+        if texts == self.texts:
+            self.spans[-1][1] = time
+        elif len(self.spans) < _MOST_SPANS:
+            self.texts = texts
+            self.spans.append([time, time])
+
+    def has_parallel_texts(self) -> bool:
+        """Return whether such spans mostly overlap. The text then names machines, and not one machine's states."""
+        if not 1 < len(self.spans) < _MOST_SPANS:
+            return False
+        return bool(np.abs(np.diff(self.spans)).sum() > _OVERLAP * np.ptp(self.spans))
 
 
 @dataclass(slots=True)
@@ -76,6 +94,8 @@ class LogReader:
         values = {label, *(source.field for source in sources.values())}
         self._senders = [column for column in layout.senders if column not in values]
         self._keys = sorted(set(self._senders).union(*(source.where for source in sources.values())))
+        used = {*values, *self._keys}
+        self._texts = [column for column in layout.columns if column not in used and layout.holds_lasting_text(column)]
         self._routes: dict[tuple[str, ...], _Route] = {}
         self._tracks: dict[str, dict[str, _Track]] = {}
         self._labeled: defaultdict[str, bytearray] = defaultdict(bytearray)
@@ -90,6 +110,7 @@ class LogReader:
         is_bad = self._layout.quality and self._layout.is_bad(record)
         times: dict[str, float] = {}
         labeled = None
+        texts = [record.get(column) for column in self._texts]
         for track, sender in route.targets:
             source = track.source
             try:
@@ -108,6 +129,8 @@ class LogReader:
             if track.sender != sender:
                 track.is_mixed = track.sender is not None
                 track.sender = sender
+            if texts:
+                track.note_texts(texts, times[source.time])
             if len(track.packed) > self._channel_bytes:
                 self._trim(track.name, track.packed, self._channel_bytes)
             labeled = track.machine, times[source.time]
@@ -121,7 +144,7 @@ class LogReader:
             for name, track in tracks.items():
                 readings = np.frombuffer(track.packed, READING)
                 track.packed = bytearray()
-                if track.is_mixed:
+                if track.is_mixed or track.has_parallel_texts():
                     self._skipped[name, Cause.AMBIGUOUS] += len(readings)
                 elif len(readings := unambiguous(readings, name, self._skipped)):
                     found.setdefault(machine, {})[name] = readings

@@ -42,6 +42,9 @@ def parse_time(cell: Any, time_format: str = "") -> float:
         SkippedError: the cell is not a time, or the order of its day and month is unknown.
     """
     text = str(cell).strip()
+    # As Unix time, 20300314170000 would be in the year 2613.
+    if not time_format and len(text) == len("20300314170000") and text.isdecimal():
+        time_format = "%Y%m%d%H%M%S"
     if not time_format:
         try:
             return payloads.time_of(text, "", assume_utc=True)

@@ -101,6 +101,10 @@ def parse(payload: bytes) -> list[Any]:
 class BatchRecord(dict[str, Any]):
     """An entry of a message's list of records. It inherits the fields around the list, such as a time."""
 
+    def __init__(self, envelope: dict[str, Any], record: dict[str, Any]) -> None:
+        super().__init__(envelope | record)
+        self.own_keys = record.keys()
+
 
 def _is_batch(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
@@ -112,7 +116,7 @@ def _unpack(message: Any) -> list[Any]:
             batch = _limited(message.pop(key))
             if len(message) > _LARGEST_ENVELOPE:
                 raise SkippedError(Cause.TOO_LARGE)
-            return [BatchRecord(message | record) for record in batch]
+            return [BatchRecord(message, record) for record in batch]
     return [message]
 
 

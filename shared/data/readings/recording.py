@@ -15,7 +15,7 @@ ALARM: Final = ""
 """The label of a stretch that raised an alarm. Any label of the owner overrides it."""
 NO_END: Final = 1e11
 """The end of an alarm that is still open."""
-_NORMAL: Final = frozenset({"normal", "0", "false"})
+_NORMAL: Final = frozenset({"normal", "0", "false", "no", "none", "ok", "good", "healthy"})
 
 
 class Stretch(NamedTuple):

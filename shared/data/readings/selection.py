@@ -28,6 +28,7 @@ QUANTITY_KEYS: Final = ("signal", "measurement", "field")
 _SENDER_KEYS: Final = frozenset((*TAG_KEYS, *MACHINE_KEYS))
 _SENDER_OBJECTS: Final = ("tags", "deviceInfo", "end_device_ids")
 """Where Telegraf, ChirpStack and The Things Stack name the sender."""
+_OPC_UA_BAD: Final = 1 << 31
 _LONGEST_KEY: Final = 20
 
 
@@ -83,3 +84,16 @@ def sender_of(record: Any, field: str) -> dict[str, str]:
             if is_name and isinstance(value, str | int) and prefix + key != field:
                 names[prefix + key] = text_of(value)
     return names
+
+
+def has_bad_quality(record: Any, field: str) -> bool:
+    """Return whether Kepware or OPC UA marks a record's field as invalid. Raise as `sender_of`."""
+    if isinstance(record, payloads.BatchRecord) and field == "v":
+        return record.get("q") is False
+    for _, part in payloads.walk(record, field):
+        if isinstance(part, dict) and "Value" in part:
+            status = part.get("StatusCode", part.get("Status"))
+            if isinstance(status, dict):
+                status = status.get("Code", status.get("Symbol"))
+            return status >= _OPC_UA_BAD if isinstance(status, int) else str(status).startswith("Bad")
+    return False

@@ -42,9 +42,9 @@ class Grid:
         """Return the windows that end in some rows, of shape (n, size, channels)."""
         return self.values(ends[:, None] + np.arange(1 - size, 1))
 
-    def recorded_rows(self, most: int) -> Rows:
-        """Return the latest rows in which the first channel has a value, in order. A gap of years costs nothing."""
-        channel = self._channels[0]
+    def recorded_rows(self, most: int, index: int = 0) -> Rows:
+        """Return the latest rows in which one channel has a value, in order. A gap of years costs nothing."""
+        channel = self._channels[index]
         latest = max(int(each.first[-1]) for each in self._channels)
         following = np.append(channel.first[1:], latest + 1)
         lengths = np.minimum(channel.last + 1, following) - channel.first

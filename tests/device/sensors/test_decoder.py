@@ -123,3 +123,21 @@ def test_a_replaced_sender_counts_after_an_hour() -> None:
         message = Message("plant", json.dumps({"id": sender, "flow": 1}).encode(), False, 0)
         counts.append(len(list(decoder.readings(message, START + delay))))
     assert counts == [1, 0, 0, 1]
+
+
+def test_selector_for_the_envelope_alone_does_not_select_a_tag() -> None:
+    payload = '{"device": "p", "metrics": [{"name": "Temp", "value": 99}]}'
+    assert decode(payload, field="value", where={"device": "p"}) == ["ambiguous"]
+    assert decode(payload, field="value", where={"device": "p", "name": "Temp"}) == [(0, 99)]
+
+
+@pytest.mark.parametrize(("status", "is_bad"), [("0", False), ("2147483648", True), ('{"Symbol": "BadTimeout"}', True)])
+def test_opc_ua_value_with_a_bad_status_is_skipped(status: str, is_bad: bool) -> None:
+    found = decode(f'{{"Flow": {{"Value": 5, "StatusCode": {status}}}}}', field="Flow.Value")
+    assert found == ["bad_quality" if is_bad else (0, 5)]
+
+
+def test_unusable_message_of_another_sender_costs_no_reading() -> None:
+    decoder = Decoder(SensorConfig(channels={"flow": ChannelSource(topic="a")}))
+    sent = b'{"id": "b", "flow": "x"}', b'{"id": "a", "flow": 5}'
+    assert [each.value for payload in sent for each in decoder.readings(Message("a", payload, False, 0), START)] == [5]

@@ -85,7 +85,8 @@ def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str
 @pytest.mark.filterwarnings("ignore:mine.tflite was imported")
 def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> None:
     (tmp_path / "mine.tflite").write_bytes(make_inference_file(model().data))
-    assert fleetfed.build(tmp_path / "mine.tflite", standardize="device").card.scales_on_device
+    with pytest.warns(UserWarning, match="applications get the trainable file"):
+        assert fleetfed.build(tmp_path / "mine.tflite", standardize="device").card.scales_on_device
     with pytest.raises(ConfigError, match="needs an autoencoder"):
         fleetfed.build(model("forecaster").save(tmp_path), standardize="device")
 

@@ -37,7 +37,7 @@ def eventful():
     values = rows(640)
     values[300:330, 0] *= 0.94
     values[430:480, 1] *= 1.1
-    values[540:550, 1] = np.nan
+    values[540:550, 0] = np.nan
     values[580:600, 0] = 100
     return values
 
