@@ -110,6 +110,14 @@ def _shape(_context: click.Context, _option: click.Parameter, text: str | None) 
     return None if text is None else tuple(map(int, text.split(",")))
 
 
+def _reject_logs(source: str, data: Path | None) -> None:
+    from fleetfed.models.sensors import description
+
+    if data and description.is_description(source):
+        advice = "`fleetfed backtest LOG --model` tries a detector on logs, and `fleetfed quickstart` any description"
+        raise ConfigError(f"{source} is a description, which takes no --data. {advice}")
+
+
 def _read_targets(data: Path | None, targets: Path | None) -> object:
     import numpy as np
 
@@ -291,10 +299,11 @@ def check(
 ) -> int:
     """Check whether a model can be built, and list what devices do differently.
 
-    SOURCE is a Keras model or an ordinary .tflite file, as in `fleetfed model build`. The check takes seconds, and
+    SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds, and
     writes nothing. With --data, it also shows what the model sees of that data, and a trained classifier's score. A
     Keras model for pictures is built for that. The exit code is 2 if the model cannot be built, or scores near chance.
     """
+    _reject_logs(source, data)
     given = {name: value for name, value in options.items() if value}
     found, built = _diagnose(source, given, _read_targets(data, targets), has_data=data is not None)
     seen = _preview(found, built, data)

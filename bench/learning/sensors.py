@@ -30,7 +30,7 @@ from bench.support import sensor_logs
 from bench.support.sensor_logs import HOUR, Logs
 from fleetfed.sdk.backtest.exports import Hints, read_exports
 from fleetfed.sdk.backtest.figures import during_faults, faults_of, summarize
-from fleetfed.sdk.backtest.machine import MachineLog, ReplayedMachine
+from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine
 from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, FIRST_ROUNDS, Backtest, Options, replay
 from fleetfed.sdk.backtest.timeline import WEEK
 from fleetfed.sdk.models import as_run
@@ -49,6 +49,7 @@ class Part:
     title: str
     write: Callable[[Path, Path], Logs]
     renew: float = WEEK
+    has_alone: bool = True
     least: Scores = field(default_factory=dict)
     most: Scores = field(default_factory=dict)
 
@@ -64,13 +65,17 @@ DETECTORS: Final = {
     ),
     "skab": Part(
         "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",
-        sensor_logs.skab,
+        partial(sensor_logs.skab, has_gaps=False),
         least={"raw AUC": 0.82, "raw F1": 0.75},
         most={"raw unlabeled rows": 0.15},
     ),
     "skab-12": Part(
-        "12 runs of SKAB", partial(sensor_logs.skab, every=3), least={"faults found": 11}, most={"alarms": 24}
+        "12 runs of SKAB",
+        partial(sensor_logs.skab, every=3, has_gaps=False),
+        least={"faults found": 11},
+        most={"alarms": 24},
     ),
+    "skab-gaps": Part("SKAB with its recorded times, which have gaps", sensor_logs.skab, has_alone=False),
     "cold": Part(
         "Six rooms that are cold for two days, four times, without renewals",
         partial(sensor_logs.rooms, cold=(16, 23, 30, 37), days=2),
@@ -161,7 +166,7 @@ def compare_detectors(part: Part, logs: Logs, seeds: list[int], *, fleet_only: b
         columns["fleet"].append(score_alarms(fleet, DETECTOR))
         if options.baseline:
             columns[BASELINE] = [score_alarms(fleet, BASELINE)]
-        if len(machines) > 1 and not fleet_only:
+        if len(machines) > 1 and part.has_alone and not fleet_only:
             alone = {}
             for name, recording in machines.items():
                 alone.update(replay(start, {name: recording}, replace(options, baseline=False)).results[DETECTOR])

@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.device.training.window_score import terms_of
+from fleetfed.device.training.window_score import suspects_of, terms_of
 from fleetfed.shared.data.own_statistics import OwnStatistics
 
 MOST_EXAMPLES: Final = 1000
@@ -30,7 +30,7 @@ class Anomaly:
             one example, and has shape (n,) for a batch. For a detector of channels, it is the larger of the window's
             shape and level, as a multiple of what is usual for the machine (docs/how-to/sensors.md).
         threshold: The error above which an example is an anomaly.
-        channel: The index of the channel, along the input's last axis, that contributes most to the error.
+        channel: The index of the channel, along the input's last axis, that most likely causes the error.
     """
 
     error: Any
@@ -61,7 +61,7 @@ def detect(
         # An infinite input gives NaN, which is an anomaly.
         with np.errstate(invalid="ignore"):
             terms = terms_of(x, outputs) * entry["weights"]
-        return Anomaly(terms.sum(axis=2).max(axis=1), threshold, terms.max(axis=1).argmax(axis=1))
+            return Anomaly(terms.sum(axis=2).max(axis=1), threshold, suspects_of(x, terms))
     errors = channel_errors(x, outputs, std)
     return Anomaly(errors.mean(axis=1), threshold, errors.argmax(axis=1))
 

@@ -43,6 +43,17 @@ def terms_of(x: Array, outputs: Array) -> Terms:
     return np.stack([np.square(errors).mean(axis=1), np.square(levels_of(x))], axis=1)
 
 
+def suspects_of(x: Array, weighted: Terms) -> NDArray[np.intp]:
+    """Return the channel that most likely causes each window's weighted terms, of shape (n,).
+
+    One faulty channel spoils the reconstruction of the healthy ones too. So a channel's term counts more the further
+    its own readings are from the mean.
+    """
+    peaks = np.square(x, dtype=np.float64).max(axis=1)
+    suspects: NDArray[np.intp] = (weighted.max(axis=1) * (1 + peaks)).argmax(axis=1)
+    return suspects
+
+
 def weigh_terms(terms: Terms, levels: Terms) -> Terms:
     """Return weights of shape (2, channels) with which about 99 % of a machine's normal windows score at most 1.
 

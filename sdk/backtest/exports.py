@@ -34,6 +34,7 @@ __all__ = ["Exports", "Hints", "read_exports"]
 _SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
 _STRAY_SECONDS: Final = 365 * 86_400
 _MOST_STRAY: Final = 0.01
+_EARLY_END: Final = 0.9
 _PROGRESS_RECORDS: Final = 5000
 
 
@@ -112,6 +113,7 @@ def read_exports(
     notes += [f"{each}, and is left out." for each in incomplete]
     read = {part.path for part in parts}
     notes += [f"{log.layout.path} has no usable reading." for log in logs if log.layout.path not in read]
+    notes += _describe_early_ends(machines)
     return Exports(machines, description, _settings(logs[0], channels), list(dict.fromkeys(notes + counts)))
 
 
@@ -275,6 +277,18 @@ def _describe_span(machines: dict[str, dict[str, Array]]) -> str:
     return f"The logs run from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}. If that is wrong, pass --time-format."
 
 
+def _describe_early_ends(machines: dict[str, Recording]) -> list[str]:
+    """Name the channels that fall silent long before their machine does, as after a column was renamed."""
+    notes = []
+    for machine, recording in machines.items():
+        start = min(each["time"][0] for each in recording.readings.values())
+        ends = {name: each["time"][-1] for name, each in recording.readings.items()}
+        for name, end in ends.items():
+            if end - start < _EARLY_END * (max(ends.values()) - start):
+                notes.append(f"{machine!r} has no reading of {name} after {datetime.fromtimestamp(end, UTC):%F %R}.")
+    return notes
+
+
 def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
     """Ask if most of a channel's readings are lost. An hour that daylight saving time repeats is far less."""
     for (name, cause), count in skipped.items():
@@ -324,4 +338,5 @@ def _settings(log: _Log, channels: Sequence[str]) -> str:
     data: dict[str, Any] = {"path": str(log.layout.path)}
     if log.label:
         data["label"] = log.label
-    return toml_text.dumps({"data": data | {"sensors": {"channels": tables}}})
+    comment = "# This reads the first log. For live readings, see docs/tutorials/sensors.md.\n"
+    return comment + toml_text.dumps({"data": data | {"sensors": {"channels": tables}}})

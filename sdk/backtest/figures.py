@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.sensors.messages import ResultState
-from fleetfed.sdk.backtest.machine import STATES, MachineLog
+from fleetfed.sdk.backtest.playback import STATES, MachineLog
 from fleetfed.sdk.backtest.replay import Backtest
 from fleetfed.sdk.backtest.timeline import DAY, WEEK
 from fleetfed.shared.data.readings.recording import Stretch
@@ -25,7 +25,7 @@ class Alarm:
     Attributes:
         machine: the machine's name.
         since, before: its start and its end, in Unix seconds.
-        score, channel: its highest score, and the channel that contributed most to that.
+        score, channel: its highest score, and the channel that most likely caused it.
         fault: the label of the first fault that it overlaps, or an empty string.
         is_open: whether it lasts until the end of the log.
     """
@@ -114,7 +114,7 @@ def summarize(backtest: Backtest, kind: str) -> Figures:
     """Return the figures of the detector or of the baseline."""
     watched, in_faults, outside_faults = [], [], []
     delays: list[float | None] = []
-    longest = 0
+    longest = 0.0
     for name, everything in backtest.results[kind].items():
         log = backtest.logs[name]
         delays += _delays(log, everything)
@@ -123,7 +123,8 @@ def summarize(backtest: Backtest, kind: str) -> Figures:
         watched.append(results)
         is_normal = ~during_faults(log, results, _aftermath(backtest, log))
         outside_faults.append(results["alarm"][is_normal])
-        longest = max([longest, *(end - first for first, end in _runs(results["alarm"] & is_normal))])
+        for first, end in _runs(results["alarm"] & is_normal):
+            longest = max(longest, float(results["time"][end - 1] - results["time"][first]) + log.series.period)
     results, alarms = np.concatenate(watched), list_alarms(backtest, kind)
     period = next(iter(backtest.logs.values())).series.period
     days = max(len(results), 1) * period / DAY
@@ -143,7 +144,7 @@ def summarize(backtest: Backtest, kind: str) -> Figures:
         fault_time_in_alarm=_share(np.concatenate(in_faults)),
         false_alarms=sum(not each.fault for each in alarms),
         false_time_in_alarm=_share(np.concatenate(outside_faults)),
-        longest_false_alarm=longest * period,
+        longest_false_alarm=longest,
     )
 
 

@@ -21,6 +21,7 @@ _PERIODS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120
 _GAP_STEPS: Final = 5
 _WIDEST: Final = 1e15
 _STRAY_READINGS: Final = 3
+_FEWEST_VALUES: Final = 8
 _RISES_PER_RESET: Final = 50
 
 
@@ -62,6 +63,10 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
     notes.append(f"The channels are {', '.join(kept)}, with a row every {period:g} s. See --channel and --period.")
     notes += [f"Left out as {reason}." for reason in reasons]
     notes.append("The description comes from the first part of the logs. Its ranges are wide guesses.")
+    for name in kept:
+        for value in _far_values(early[name]):
+            advice = "If that is an error code, it hides faults: narrow the range, and pass --model"
+            notes.append(f"{name} is sometimes {value:g}, far from all its other values. {advice}.")
     return Proposal("\n".join(lines) + "\n", period, kept)
 
 
@@ -86,6 +91,16 @@ def _objection(readings: list[Array], machines: int) -> str:
     # One rise from zero is a switch that was turned on.
     is_switch = rises <= len(readings) and any(each["value"][0] == 0 for each in readings)
     return "counting up" if not is_switch and _RISES_PER_RESET * falls <= rises else ""
+
+
+def _far_values(readings: list[Array]) -> list[float]:
+    """Return the lowest and the highest value, if more than the span of the others lies between it and them."""
+    values = np.unique(np.concatenate([np.zeros(0), *(each["value"] for each in readings)]))
+    if len(values) < _FEWEST_VALUES:
+        return []
+    span = values[-2] - values[1]
+    # Zero is usually a machine that is off.
+    return [float(end) for end, inner in (values[[0, 1]], values[[-1, -2]]) if end and abs(end - inner) > span]
 
 
 def _is_regular(steps: Array) -> bool:

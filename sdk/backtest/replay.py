@@ -17,7 +17,7 @@ from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
-from fleetfed.sdk.backtest.machine import MachineLog, ReplayedMachine
+from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig

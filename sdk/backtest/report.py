@@ -197,7 +197,7 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
     score.axhline(1, color="tab:red", linewidth=0.8)
     score.set(yscale="log", xlim=(_dates(since), _dates(before)))
     score.minorticks_off()
-    score.xaxis.set_major_formatter(ConciseDateFormatter(score.xaxis.get_major_locator()))
+    score.xaxis.set_major_formatter(ConciseDateFormatter(score.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]
     png = io.BytesIO()
     figure.savefig(png, format="png")
     source = base64.b64encode(png.getvalue()).decode()

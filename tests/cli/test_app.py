@@ -24,6 +24,7 @@ def test_command_tree_matches_the_expected_commands() -> None:
     assert {path[0] for path in LEAVES} == {
         *("init", "invite", "members", "move", "revoke", "enroller"),
         "quickstart",
+        "backtest",
         "data",
         "task",
         "demo",

@@ -42,3 +42,7 @@ def test_directory_with_files_is_never_written_to(log, capsys) -> None:
 
 def test_description_given_as_settings_is_rejected(log, capsys) -> None:
     assert "use --model" in call(capsys, "backtest", log, "--settings", describe(log.parent))[1]["detail"]
+
+
+def test_model_check_of_a_description_with_a_log_names_the_backtest(log, capsys) -> None:
+    assert "fleetfed backtest" in call(capsys, "model", "check", describe(log.parent), "--data", log)[1]["detail"]

@@ -190,10 +190,9 @@ class ModelRegistry:
     def data_shift(self, measured: Mapping[str, float]) -> dict[str, float]:
         """Return the latest version's data shift after a new measurement, as a metric; or nothing if it stays 0."""
         latest = self.versions.recent[0]
-        shift = shift_of(latest.metrics)
         inherited = shift_of(self.metrics_of(latest.source or latest.parent))
-        change = self._change_of_data(latest, measured)
-        updated = max(inherited, shift + change)
+        shift = latest.metrics.get(DATA_SHIFT, inherited)
+        updated = max(0.0, shift + self._change_of_data(latest, measured))
         return {DATA_SHIFT: updated} if updated or shift else {}
 
     def _change_of_data(self, record: VersionRecord, measured: Mapping[str, float]) -> float:

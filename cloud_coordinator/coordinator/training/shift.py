@@ -4,7 +4,7 @@ If the same version is scored twice, only the data can explain the difference. A
 differences over its ancestors and itself: in points for an accuracy, or as the logarithm of a factor for an error or a
 loss. Damage from training is never part of it, so a model cannot decay unnoticed in many short runs.
 
-Only harder data count. Otherwise, one false high score would make all later versions look collapsed.
+Easier data reduce the shift, or noise and the seasons would loosen the checks without end. It never falls below 0.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from fleetfed.shared.wire.metric import Metric, Score
 
 DATA_SHIFT: Final = "data_shift"
 """Name of the data shift among a version's metrics. It refers to the model's own metric, and is 0 if missing."""
+_LARGEST_STEP: Final = math.log(10)
+"""A larger rise of an error between two runs needs the operator, because the score may be false."""
 _LARGEST: Final = 50.0
 """The largest shift that is applied, so that false scores cannot cause an overflow."""
 
@@ -30,7 +32,9 @@ def shift_between(before: Score, after: Score) -> float:
     """Return the shift between two scores of one version. It is negative if the data have become easier."""
     if not before.metric.lower_is_better:
         return before.value - after.value
-    return math.log(after.value / before.value) if min(before.value, after.value) > 0 else 0.0
+    if min(before.value, after.value) <= 0:
+        return 0.0
+    return min(math.log(after.value) - math.log(before.value), _LARGEST_STEP)
 
 
 def shifted(value: float, metric: Metric, shift: float) -> float:

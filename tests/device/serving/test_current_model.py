@@ -180,6 +180,7 @@ def test_current_model_imports_no_device_agent_modules(agent: Agent) -> None:
         "serving.loaded_model",
         "training",
         "training.anomaly",
+        "training.window_score",
     }
 
 

@@ -41,6 +41,12 @@ def test_constant_level_scores_1_at_the_limits_that_are_shown() -> None:
     assert score(entry, [90, 10]) > 5
 
 
+def test_faulty_channel_is_named_although_it_spoils_the_reconstruction_of_another() -> None:
+    entry = calibrated(rows(1000))
+    x = np.broadcast_to([20.0, 0.5], (1, WINDOW, 2))
+    assert detect(x, x + np.array([0, 60]), (), entry, entry["threshold"]).channel == [0]
+
+
 def test_level_of_a_drifting_channel_is_ignored_and_named_but_its_shape_counts() -> None:
     entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
     assert ["drifts" in each for each in describe_levels(entry)] == [True, False]

@@ -41,3 +41,14 @@ def test_unknown_text_column_is_ambiguous_only_if_its_values_overlap_in_time(tmp
     with pytest.raises(ConfigError, match="--machine-column"):
         read(tmp_path, lines(7), "time,p,chiller")
     assert list(read(tmp_path, lines(7), "time,p,chiller", machine_column="chiller").machines) == ["a", "b"]
+
+
+def test_error_code_in_the_first_part_is_named(tmp_path) -> None:
+    found = read(tmp_path, [f"{START - 60},-127", *ROWS])
+    assert any(each.startswith("p is sometimes -127,") for each in found.assumptions)
+
+
+def test_channel_that_ends_early_is_named(tmp_path) -> None:
+    lines = [f"{row},{number % 3 if number < 400 else ''}" for number, row in enumerate(ROWS)]
+    (note,) = (each for each in read(tmp_path, lines, "time,p,q").assumptions if "has no reading" in each)
+    assert note.startswith("'log' has no reading of q after ")

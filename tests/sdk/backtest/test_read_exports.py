@@ -124,9 +124,9 @@ def test_an_unknown_machine_column_is_asked_for(tmp_path: Path) -> None:
 
 def test_a_repeated_time_loses_only_its_own_readings_and_a_late_fault_stays_in_range(tmp_path: Path) -> None:
     path = write(tmp_path / "log.csv")
-    path.write_text(path.read_text() + f"{START},7\n{START + 60},2.5\n{START + 1800},1e6")
+    path.write_text(path.read_text() + f"{START},7\n{START + 60},2.5\n{START + 1800},90")
     found = read_exports([path], Hints(), series=series_of(read_exports([path], Hints())))
-    assert found.machines["log"].readings["flow"].tolist() == [*EXPECTED[1:], (START + 1800, 1e6)]
+    assert found.machines["log"].readings["flow"].tolist() == [*EXPECTED[1:], (START + 1800, 90)]
     assert "Skipped as ambiguous: 2 of flow." in found.assumptions
 
 

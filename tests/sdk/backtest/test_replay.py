@@ -10,7 +10,7 @@ from fleetfed_testing.pumps import START, model, rows
 
 from fleetfed.sdk.backtest import timeline
 from fleetfed.sdk.backtest.figures import list_alarms, summarize
-from fleetfed.sdk.backtest.machine import STATES
+from fleetfed.sdk.backtest.playback import STATES
 from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, Backtest, Options, replay
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data.readings.recording import READING, Recording, Stretch

@@ -98,6 +98,20 @@ async def test_a_slow_decay_over_several_runs_is_blocked(fleet: Fleet) -> None:
 
 
 @ONE_SUM
+async def test_seasons_that_come_and_go_hide_no_slow_decay(fleet: Fleet) -> None:
+    await next_week(fleet, 4, 4, 4, 4)
+    await next_week(fleet, 1, 1.15, 1.3, 1.3)
+    await next_week(fleet, 5.2, 6, 6.8, 6.8)
+    assert named(fleet.world) == [10]
+
+
+@ONE_SUM
+async def test_a_hundredfold_error_is_no_season(fleet: Fleet) -> None:
+    await next_week(fleet, 100, 100, 100, 100)
+    assert named(fleet.world) == [4]
+
+
+@ONE_SUM
 async def test_a_collapsed_version_does_not_measure_the_data(fleet: Fleet) -> None:
     await next_week(fleet, 1, 1.8, 1.8, 1.8)
     await next_week(fleet, 3, 1.8, 1.8, 1.8)
