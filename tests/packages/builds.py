@@ -29,7 +29,7 @@ FAULTS: Final = {
     "patching": ("shared/patch/delta.py", f"apply_patch = {BROKEN}"),
     "serving": ("device/serving/release.py", f"check_file = {BROKEN}"),
     "sensors": ("device/sensors/collector.py", f"Collector.on_message = {BROKEN}"),
-    "results": ("device/sensors/monitor.py", f"Monitor._with_score = {BROKEN}"),
+    "results": ("device/sensors/monitor.py", f"Monitor._judge = {BROKEN}"),
 }
 """A file and a line to add to it. Each `Job` has a fault. ``crash`` passes the trial, and shows only in the service."""
 
@@ -50,6 +50,9 @@ def code_package(version: str, out: Path, fault: str = "") -> Path:
                 shutil.copy(ROOT / name, source)
         if fault:
             name, line = FAULTS[fault]
+            if " = " in line:
+                function = line.partition(" = ")[0].rpartition(".")[2]
+                assert f"{function}(" in (source / name).read_text(), f"{name} has no {function} to break"
             with (source / name).open("a") as file:
                 print(line, file=file)
         return build.build_code(source, version, out, fast=True)
