@@ -65,17 +65,18 @@ DETECTORS: Final = {
     ),
     "skab": Part(
         "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",
-        partial(sensor_logs.skab, has_gaps=False),
+        sensor_logs.skab,
+        # One run's fault begins so early that it cannot train alone.
+        has_alone=False,
         least={"raw AUC": 0.82, "raw F1": 0.75},
         most={"raw unlabeled rows": 0.15},
     ),
     "skab-12": Part(
         "12 runs of SKAB",
-        partial(sensor_logs.skab, every=3, has_gaps=False),
+        partial(sensor_logs.skab, every=3, as_recorded=False),
         least={"faults found": 11},
         most={"alarms": 24},
     ),
-    "skab-gaps": Part("SKAB with its recorded times, which have gaps", sensor_logs.skab, has_alone=False),
     "cold": Part(
         "Six rooms that are cold for two days, four times, without renewals",
         partial(sensor_logs.rooms, cold=(16, 23, 30, 37), days=2),
