@@ -172,7 +172,8 @@ def _trained_values(
         gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"].ravel() for role in NORMALIZATION)
         if (variance <= -EPSILON).any():
             raise ValueError(f"layer {layer.name} has a negative variance")
-        factor = gamma / np.sqrt(variance + np.float32(EPSILON))
+        # On armv7, NumPy only estimates a float32 square root, which would give other bytes.
+        factor = (gamma / np.sqrt(variance.astype(np.float64) + EPSILON)).astype(np.float32)
         values[KERNEL] *= np.expand_dims(factor, _filter_axes(values[KERNEL], layer.is_depthwise))
         values[BIAS] = ((tensors[BIAS].values().ravel() - mean) * factor + beta).reshape(tensors[BIAS].shape)
     return values
