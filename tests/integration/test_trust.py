@@ -54,11 +54,11 @@ async def test_new_policy_reaches_every_tier_and_survives_process_kills(tmp_path
         assert (await fleet.finished(2))["contributors"] == 2
         await under(fleet, 2, (*gateways, *fleet.devices))
 
-        # A policy that the coordinator's settings do not keep: it says so itself, and nobody is asked for an update.
+        # The coordinator raises its own settings to the policy's, and rejects a command that names a weaker one.
         await publish(fleet, replace(fleet.policy, minimum_cohort=3))
         await under(fleet, 3, fleet.devices)
         with pytest.raises(RejectedError, match="policy"):
-            await fleet.begin()
+            await fleet.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 2})
 
 
 @pytest.mark.slow
