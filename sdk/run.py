@@ -20,6 +20,7 @@ from fleetfed.models import tflite_source
 from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
 from fleetfed.sdk.comparison.result import Comparison
+from fleetfed.sdk.data.normal import measure_normal
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
@@ -219,12 +220,15 @@ class Run:
         show = print_bar if progress else lambda *_: None
         return compare(self.experiment, self.model, self.history, validation=validation, progress=show)
 
-    def predict(self, x: Any) -> NDArray[Any]:
+    def predict(self, x: Any, *, normal: Data | None = None, machine: str = "") -> NDArray[Any]:
         """Return the model's outputs, such as the probability of each class.
 
         Args:
             x: The examples, of shape (n, ...), or a dictionary with an array for each input. They are scaled as on a
                 device.
+            normal: For the built-in classifier with the class ``normal``, the source of the machine's statistics: its
+                normal windows in order of time, or its data in any form that `simulate` takes.
+            machine: The machine's name, if that data is a log with several.
 
         Returns:
             float32 of shape (n, ...), or a structured array with a field for each of several outputs.
@@ -233,14 +237,19 @@ class Run:
             ConfigError: The examples do not fit the model, or the run has only weights.
         """
         self._require_graph()
-        if self.card.scales_on_device:
-            raise ConfigError(f"model {self.card.name} needs a machine's own statistics. Use anomaly(x, normal=data)")
+        if self.card.scales_on_device and (normal is None or not self.card.names_faults):
+            method = "predict" if self.card.names_faults else "anomaly"
+            raise ConfigError(f"model {self.card.name} needs a machine's own statistics. Use {method}(x, normal=data)")
+        if normal is not None and not self.card.names_faults:
+            raise ConfigError(f"model {self.card.name} takes no statistics of a machine. Omit `normal`")
         if hasattr(x, "columns") and self.card.inputs[0].columns:
             x = x[list(self.card.inputs[0].columns)]
         parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
         taken = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
         count = min(len(each.x) for each in taken.values())
         data = Dataset.of_inputs(taken, np.empty((count, 0)))
+        if normal is not None:
+            data.use_statistics([(count, measure_normal(normal, self.card, machine))])
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 

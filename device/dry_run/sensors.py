@@ -19,7 +19,6 @@ from fleetfed.device.dry_run.plant import ScriptedPlant
 from fleetfed.device.dry_run.watch import JobFailedError, Watch
 from fleetfed.device.sensors.messages import ResultState, iso_time
 from fleetfed.device.sensors.supervisor import SensorProcess, Setup
-from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
@@ -30,7 +29,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.store import read_recording
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import ANOMALY_MARGIN, Channel, Series
+from fleetfed.shared.model.series import ANOMALY_MARGIN, ENOUGH_WINDOWS, Channel, Series
 
 _PERIOD: Final = 600.0
 """Seconds between readings, in place of the model's. They then stay valid, however slowly the process starts."""

@@ -95,10 +95,14 @@ class Buffer:
             raise SkippedError(Cause.FLOOD)
         self._allowance -= 1
 
+    def unsaved(self) -> Array:
+        """Return the readings that are not stored yet, as an array of `READING`."""
+        return np.array(list(self._unsaved.values()), READING)
+
     def take_unsaved(self) -> Array:
-        """Return the readings to store, as an array of `READING`."""
-        taken, self._unsaved = self._unsaved, {}
-        return np.array(list(taken.values()), READING)
+        """Return `unsaved`, and treat those readings as stored."""
+        taken, self._unsaved = self.unsaved(), {}
+        return taken
 
     def recent(self, now: float) -> Array:
         """Return the readings that a result may need now, and forget older ones."""

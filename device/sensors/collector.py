@@ -9,6 +9,7 @@ from typing import Final
 
 from fleetfed.device.sensors.buffer import Buffer, Window
 from fleetfed.device.sensors.decoder import Decoder, Reading, decode_label
+from fleetfed.device.sensors.earlier_days import EarlierDays
 from fleetfed.device.sensors.monitor import Monitor
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, SkippedError, machine_of
 from fleetfed.shared.data.readings.recording import Recording, Stretch
@@ -36,12 +37,14 @@ class Machine:
     Attributes:
         monitor: makes its results.
         buffers: its readings, by channel.
+        days: its readings on earlier days, for a forecaster.
         labels: the number of its labels.
         unsaved: the labels and alarms that are not stored yet.
     """
 
     monitor: Monitor
     buffers: dict[str, Buffer]
+    days: EarlierDays
     labels: int = 0
     unsaved: list[Stretch] = field(default_factory=list)
 
@@ -87,7 +90,8 @@ class Collector:
         buffers = {channel: Buffer(demand) for channel, demand in self._decoder.demands.items()}
         labels = self._store.count_labels(name)
         monitor = Monitor(name, state, self._store.open_alarm(name))
-        self.machines[name] = Machine(monitor=monitor, buffers=buffers, labels=labels)
+        days = EarlierDays(self._store, name, self._config.keep_seconds)
+        self.machines[name] = Machine(monitor=monitor, buffers=buffers, days=days, labels=labels)
         self._has_unsaved_news, self._pause = True, _FIRST_PAUSE
 
     def use(self, windows: Sequence[Window], now: float) -> None:
@@ -121,8 +125,9 @@ class Collector:
             if len(self.machines) >= MOST_MACHINES:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._add_machine(reading.machine)
-        buffer = self.machines[reading.machine].buffers[reading.channel]
-        self._unsaved += buffer.add(reading.time, reading.value, now)
+        machine = self.machines[reading.machine]
+        self._unsaved += machine.buffers[reading.channel].add(reading.time, reading.value, now)
+        machine.days.on_reading(reading.time)
 
     def _add_label(self, name: str, label: Stretch | None) -> None:
         machine = self.machines.get(name)

@@ -33,7 +33,7 @@ class SensorResult:
         version: The released model version, or 0 for none.
         channels: The channels that are missing or stuck.
         score: A detector's error, as a multiple of the machine's threshold. It is null in any state but `ok`.
-        alarm: Whether an alarm is open. It follows the score with an on-delay and an off-delay.
+        alarm: Whether an alarm is open. It follows the score or a fault's label with an on-delay and an off-delay.
         channel: The channel that most likely causes the score, or null without a score.
         forecast: A forecaster's value for each channel.
         forecast_time: The time that the forecast is for.

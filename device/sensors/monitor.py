@@ -1,7 +1,8 @@
 """Turn one machine's latest window into a result, and remember its alarms and its stuck sensors.
 
 Alarms have an on-delay and an off-delay, as in ISA-18.2. One begins after a third of a window of scores above 1, or at
-once for a very high score. It ends after a whole window of scores up to 1.
+once for a very high score. It ends after a whole window of scores up to 1. A classifier that names faults has the same
+delays. Its alarm keeps a lasting fault out of the machine's statistics.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, Stretch
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.series import Series
+from fleetfed.shared.model.series import Series, find_normal_class
 from fleetfed.shared.wire import codec
 
 _log = logging.getLogger(__name__)
@@ -43,18 +44,19 @@ class OpenAlarm:
         since: the Unix time of its first window's first row.
         time, window, score: the time of its latest window above 1, that window as float32, and its score.
         version, calibrated, margin: the model version, a hash of the machine's calibration, and the margin then.
+            No detector has the margin 0, so by default its calibrated threshold applies.
         threshold: the threshold in use, which may be lower than the calibrated one.
         is_dismissed: whether the owner has declared it normal.
     """
 
     since: float
     time: float
-    window: bytes
-    score: float
-    version: int
-    calibrated: float
-    margin: float
-    threshold: float
+    window: bytes = b""
+    score: float = 1.0
+    version: int = 0
+    calibrated: float = 0.0
+    margin: float = 0.0
+    threshold: float = 0.0
     is_dismissed: bool = False
 
 
@@ -89,11 +91,7 @@ def _restore(machine: str, state: bytes, alarm_since: float | None) -> _State:
         )
     if alarm_since is None:
         return _State()
-    # No real margin is 0, so the calibrated threshold applies.
-    alarm = OpenAlarm(
-        since=alarm_since, time=alarm_since, window=b"", score=1.0, version=0, calibrated=0.0, margin=0.0, threshold=0.0
-    )
-    return _State(alarm=alarm)
+    return _State(alarm=OpenAlarm(since=alarm_since, time=alarm_since))
 
 
 class Monitor:
@@ -139,7 +137,7 @@ class Monitor:
             self._state.alarm = replace(alarm, is_dismissed=label.is_normal)
 
     def result(
-        self, time: float, window: Array, series: Series, model: LoadedModel | None, found: Anomaly | None = None
+        self, time: float, window: Array, series: Series, model: LoadedModel | None, found: Any = None
     ) -> SensorResult:
         """Return the result for the next row.
 
@@ -147,12 +145,12 @@ class Monitor:
             time: the row's Unix time.
             window: the rows up to it, of shape (rows, channels).
             series, model: the released model's series, and that model; None before the first release.
-            found: the window's `LoadedModel.anomaly`, if the caller has computed it in a batch.
+            found: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
         """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
-        is_detector = model is not None and "anomaly" in model.about
-        is_learning = model is None or (is_detector and not calibration.is_ready(entry))
-        if model is not None and not is_detector:
+        has_alarms = model is not None and ("anomaly" in model.about or model.names_faults)
+        is_learning = model is None or (has_alarms and not calibration.is_ready(entry))
+        if model is not None and not has_alarms:
             self._end_alarm(time)
         stuck = self._find_stuck(window[-1], series, entry)
         # The first windows are incomplete anyway, so only a sensor that is silent now is news.
@@ -167,7 +165,7 @@ class Monitor:
             fields = {"state": ResultState.LEARNING}
         else:
             fields = {"state": ResultState.OK} | self._output(time, window, series, model, found)
-        if "score" not in fields:
+        if fields["state"] is not ResultState.OK:
             self._state.rows_above = self._state.rows_below = 0
         version = model.about["version"] if model else 0
         return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
@@ -188,9 +186,7 @@ class Monitor:
         state.stuck = tuple(stuck)
         return state.stuck
 
-    def _output(
-        self, time: float, window: Array, series: Series, model: LoadedModel, found: Anomaly | None
-    ) -> dict[str, Any]:
+    def _output(self, time: float, window: Array, series: Series, model: LoadedModel, found: Any) -> dict[str, Any]:
         """Return the fields of the result that come from the model."""
         try:
             if "anomaly" in model.about:
@@ -198,7 +194,7 @@ class Monitor:
                     found = model.anomaly(window, machine=self._machine)
                 score = self._judge(time, window, series.period, model, found)
                 return {"score": score, "channel": series.channels[found.channel].name}
-            outputs = model.predict(window)
+            outputs = model.predict(window, self._machine) if found is None else found
             if not np.isfinite(outputs).all():
                 raise ValueError(_NOT_FINITE)
             if series.horizon:
@@ -206,6 +202,9 @@ class Monitor:
                 return {"forecast": forecast, "forecast_time": iso_time(time + series.horizon * series.period)}
             # A single score is the probability of the second of two classes.
             probability = float(max(outputs.max(), 1 - outputs.sum())) if model.about["probabilities"] else None
+            if model.names_faults:
+                is_fault = bool(outputs.argmax() != find_normal_class(model.classes))
+                self._follow(time, len(window), series.period, model, is_fault=is_fault)
             return {"label": model.name_classes(outputs), "probability": probability}
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
         except (ConfigError, ValueError, RuntimeError) as error:
@@ -215,39 +214,44 @@ class Monitor:
             return {"state": ResultState.FAILED}
 
     def _judge(self, time: float, window: Array, period: float, model: LoadedModel, found: Anomaly) -> float:
-        """Begin, continue or end the alarm, and return the window's score."""
-        state = self._state
-        before = state.alarm
+        """Return a detector's score for the window, and update the alarm."""
         threshold = self._threshold(model, window, found.threshold)
         score: float = found.error / threshold
         if not math.isfinite(score):
             raise ValueError(_NOT_FINITE)
-        state.rows_above = state.rows_above + 1 if score > 1 else 0
-        state.rows_below = 0 if score > 1 else state.rows_below + 1
-        if score <= 1:
-            if before is not None and (before.is_dismissed or state.rows_below >= len(window)):
+        self._follow(time, len(window), period, model, is_fault=score > 1, is_urgent=score >= _URGENT_SCORE)
+        if score > 1 and (alarm := self._state.alarm) is not None:
+            self._state.alarm = replace(alarm, window=window.tobytes(), score=score, threshold=threshold)
+        return score
+
+    def _follow(
+        self, time: float, rows: int, period: float, model: LoadedModel, *, is_fault: bool, is_urgent: bool = False
+    ) -> None:
+        """Begin, continue or end the alarm after a window of this many rows."""
+        state = self._state
+        before = state.alarm
+        state.rows_above = state.rows_above + 1 if is_fault else 0
+        state.rows_below = 0 if is_fault else state.rows_below + 1
+        if not is_fault:
+            if before is not None and (before.is_dismissed or state.rows_below >= rows):
                 self._end_alarm(time - (state.rows_below - 1) * period)
-        elif before is not None or state.rows_above >= len(window) // 3 or score >= _URGENT_SCORE:
-            first_row = time - (state.rows_above + len(window) - 2) * period
+        elif before is not None or state.rows_above >= rows // 3 or is_urgent:
+            first_row = time - (state.rows_above + rows - 2) * period
             calibrated, margin = self._calibration(model)
             state.alarm = OpenAlarm(
                 since=before.since if before else self._begin_alarm(first_row),
                 time=time,
-                window=window.tobytes(),
-                score=score,
                 version=model.about["version"],
                 calibrated=calibrated,
                 margin=margin,
-                threshold=threshold,
                 # An alarm that outlasts the calibration after its label is protected again.
                 is_dismissed=before is not None and before.is_dismissed and before.calibrated == calibrated,
             )
-        return score
 
     def _calibration(self, model: LoadedModel) -> tuple[float, float]:
         """Return a hash of the machine's calibration, and its margin."""
-        entry = model.about["machines"][self._machine]["anomaly"]
-        return float(zlib.crc32(repr(sorted(entry.items())).encode())), entry["margin"]
+        entry = model.calibration(self._machine)
+        return float(zlib.crc32(repr(sorted(entry.items())).encode())), entry.get("margin", 0.0)
 
     def _threshold(self, model: LoadedModel, window: Array, usual: float) -> float:
         """Return the threshold. During an alarm, a new release must find the alarm's last window alarming too."""

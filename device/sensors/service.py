@@ -34,7 +34,7 @@ from fleetfed.device.sensors.supervisor import SensorHealth, Setup
 from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.shared.data.readings.store import ReadingStore
-from fleetfed.shared.data.readings.windows import Grid
+from fleetfed.shared.data.readings.windows import Grid, join_days
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.model.series import Series
 from fleetfed.shared.mqtt.message import WillMessage
@@ -173,8 +173,10 @@ class SensorService:
         for channel, source in self._config.channels.items():
             if source.unit != series.units.get(channel):
                 del recording.readings[channel]
-        (window,) = Grid(series, recording).windows(np.array([row], np.int64), size)
-        return machine.monitor.result(row * series.period, window, series, self._model if self._released else None)
+        windows = Grid(series, recording).spans(np.array([row], np.int64), size - series.day_rows)
+        if series.earlier_days:
+            windows = join_days(machine.days.at(row, series, machine.buffers), windows)
+        return machine.monitor.result(row * series.period, windows[0], series, self._model if self._released else None)
 
     def _publish_status(self, now: float) -> None:
         if abs(now - self._status_at) < _STATUS_SECONDS:

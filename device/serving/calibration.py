@@ -9,23 +9,25 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from fleetfed.shared.model.series import ENOUGH_WINDOWS
+
 Entry = Mapping[str, Any]
 
 KEYS: Final = ("anomaly", "machines")
-ENOUGH_WINDOWS: Final = 200
-"""The normal windows that a machine needs before a detector publishes alarms."""
 _GROWTH: Final = 2
 _ENOUGH_EXAMPLES: Final = 100
 """The held-out examples from which on the threshold for a source of examples is final for its version."""
 
 
 def is_ready(machine: Entry | None) -> bool:
-    """Return whether a detector knows enough about a machine to raise alarms."""
-    return bool(machine and machine.get("anomaly") and machine["windows"] >= ENOUGH_WINDOWS)
+    """Return whether enough is known about a machine to raise alarms or to name faults."""
+    return bool(
+        machine and (machine.get("anomaly") or machine.get("statistics")) and machine["windows"] >= ENOUGH_WINDOWS
+    )
 
 
 def windows_to_renew(machine: Entry) -> int:
-    """Return from how many normal windows on a detector renews a machine's threshold, without a release or a label."""
+    """Return from how many normal windows on a machine's calibration is renewed, without a release or a label."""
     if is_ready(machine) and not machine.get("is_inherited"):
         return int(_GROWTH * machine["windows"] + 1)
     return ENOUGH_WINDOWS
@@ -81,7 +83,7 @@ def _is_better_threshold(old: Entry | None, new: Entry | None) -> bool:
 def _is_better_machine(old: Entry | None, new: Entry) -> bool:
     if old is None or is_ready(old) != is_ready(new):
         return not is_ready(old)
-    if is_ready(old) and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
+    if is_ready(old) and "anomaly" in old and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True
     has_more = new["windows"] > _GROWTH * old["windows"]
     return bool(has_more or old.get("is_inherited") or new["last_label"] != old["last_label"])

@@ -35,10 +35,12 @@ class LoadedModel:
         arrays, one = self._inputs(x)
         self._check_values(arrays)
         if self._scales_on_device:
-            own = statistics_in(self._calibration(machine))
+            own = statistics_in(self.calibration(machine))
             ((name, values),) = arrays.items()
             scores = self.run(**{name: own.standardize(values)})["scores"]
-            outputs = {"scores": (scores.reshape(values.shape) * own.std + own.mean).reshape(scores.shape)}
+            if not self.names_faults:
+                scores = (scores.reshape(values.shape) * own.std + own.mean).reshape(scores.shape)
+            outputs = {"scores": scores}
         else:
             outputs = self.run(**arrays)
         if one:
@@ -51,7 +53,7 @@ class LoadedModel:
         if "anomaly" not in self.about:
             raise ConfigError(f"anomaly() needs an autoencoder, but {self.about['name']} is not one. Use predict()")
         ((name, values),) = arrays.items()
-        entry = self._calibration(machine) if self._scales_on_device or threshold is None else {}
+        entry = self.calibration(machine) if self._scales_on_device or threshold is None else {}
         if self._scales_on_device:
             values = statistics_in(entry).standardize(values)
         if threshold is None:
@@ -80,6 +82,11 @@ class LoadedModel:
         return tuple(self.about["class_names"]) or tuple(map(str, range(self.about["classes"])))
 
     @property
+    def names_faults(self) -> bool:
+        """Whether this is a classifier that sees each machine relative to its normal readings."""
+        return self._scales_on_device and self.about["task"] == "classification"
+
+    @property
     def _scales_on_device(self) -> bool:
         return bool(self.about["inputs"][0].get("scaling") == "device")
 
@@ -99,12 +106,16 @@ class LoadedModel:
                     problem = f"{channel['name']} has a value outside its valid range of {low:g} to {high:g}"
                     raise ConfigError(f"{problem}. Skip this input, and check the sensor and its unit")
 
-    def _calibration(self, machine: str) -> Mapping[str, Any]:
+    def calibration(self, machine: str) -> Mapping[str, Any]:
+        """Return a machine's entry ``anomaly`` or ``statistics``. Raise `ConfigError` if it has none."""
         machines = self.about.get("machines", {})
         if (machines or machine) and machine not in machines:
             known = ", ".join(map(repr, machines)) or "none"
             raise ConfigError(f"the device has not calibrated a machine {machine!r}. Set `machine` to one of: {known}")
-        entry: Mapping[str, Any] | None = machines.get(machine, self.about).get("anomaly")
+        key = "statistics" if self.names_faults else "anomaly"
+        entry: Mapping[str, Any] | None = machines.get(machine, self.about).get(key)
+        if entry is None and self.names_faults:
+            raise ConfigError(f"version {self.about['version']} has no statistics of this machine yet. Add normal data")
         if entry is None:
             alternative = "" if self._scales_on_device else ", or pass `threshold`"
             raise ConfigError(

@@ -93,5 +93,5 @@ def describe_threshold(errors: NDArray[np.float64], margin: float) -> dict[str, 
 
 
 def statistics_in(entry: Mapping[str, Any]) -> OwnStatistics:
-    """Return the machine's statistics from an ``anomaly`` entry."""
+    """Return the machine's statistics from an entry ``anomaly`` or ``statistics``."""
     return OwnStatistics(np.array(entry["mean"], np.float32), np.array(entry["std"], np.float32))

@@ -60,7 +60,7 @@ def calibrate_detector(
     entry = anomaly.describe_threshold(np.array(errors), margin)
     if entry is not None and holdout.statistics:
         (own,) = holdout.statistics
-        entry |= {"mean": own.mean.tolist(), "std": own.std.tolist()}
+        entry |= own.describe()
     return entry
 
 
@@ -85,10 +85,16 @@ def _calibrate_windows(
         "threshold": margin,
         "margin": margin,
         "examples": len(x),
-        "mean": own.mean.tolist(),
-        "std": own.std.tolist(),
+        **own.describe(),
         "weights": window_score.weigh_terms(terms, window_score.levels_of(x)).tolist(),
     }
+
+
+def calibrate_classifier(examples: Dataset, card: ModelCard) -> dict[str, Any]:
+    """Return the only machine's part of the ``machines`` entry, for a source of labeled windows."""
+    (own,) = examples.statistics
+    windows = int(np.count_nonzero(examples.all_targets == card.normal_class))
+    return {"windows": windows, "last_label": 0, "stuck_after": [0] * len(own.mean), "statistics": own.describe()}
 
 
 def calibrate_machines(
@@ -118,6 +124,9 @@ def calibrate_machine(
         "last_label": machine.last_label,
         "stuck_after": machine.stuck_after,
     }
+    if card.names_faults:
+        entry["windows"] = machine.normal
+        entry["statistics"] = machine.statistics.describe() if machine.statistics else None
     if card.is_detector:
         entry["anomaly"] = None
     if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):

@@ -17,6 +17,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.shared.data.own_statistics import find_drifting
 from fleetfed.shared.model.arrays import Array
 
 Terms = NDArray[np.float64]
@@ -27,8 +28,6 @@ _FLOOR: Final = 0.01
 _QUANTILE: Final = 0.99
 _LEVEL_MARGIN: Final = 3.0
 """Healthy levels move with the season and the load, so a level must be further off than a shape."""
-_DRIFTING: Final = 0.3
-"""The share of a channel's variance that a straight line must explain for its level to be ignored."""
 
 
 def levels_of(x: Array) -> Terms:
@@ -63,9 +62,7 @@ def weigh_terms(terms: Terms, levels: Terms) -> Terms:
     # A noisy channel must not hide a quiet one.
     weights: Terms = 1 / (terms.mean(axis=0) + _FLOOR)
     # A machine that is still warming up would soon leave its usual level.
-    line = np.linspace(-1, 1, len(levels)) * math.sqrt(3)
-    explained = np.square(line @ levels / len(levels))
-    weights[_LEVEL, explained > _DRIFTING * levels.var(axis=0) + 1e-12] = 0
+    weights[_LEVEL, find_drifting(levels, levels.var(axis=0) + 1e-11)] = 0
     usual = np.maximum(np.quantile((terms * weights).sum(axis=2), _QUANTILE, axis=0), 1)
     usual[_LEVEL] *= _LEVEL_MARGIN
     weights /= usual[:, None]

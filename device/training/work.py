@@ -12,7 +12,7 @@ import numpy as np
 
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training.analytics import compare_versions, count_holdout, measure_baseline, profile_data
-from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
+from fleetfed.device.training.calibrate import calibrate_classifier, calibrate_detector, calibrate_machines
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer, measure
 from fleetfed.device.training.trainer import (
@@ -234,6 +234,9 @@ class Calibrate:
         try:
             if isinstance(trainer, TfliteTrainer) and trainer.data.has_readings(self.card):
                 return self._from_readings(trainer, signals)
+            if self.card.names_faults:
+                examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
+                return {"machines": {"": calibrate_classifier(examples[0], self.card)} if examples else {}}
             return self._from_examples(trainer, signals) if self.card.is_detector else {}
         finally:
             memory.trim(self.card.parameters)

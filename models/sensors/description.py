@@ -72,7 +72,8 @@ class Description:
         for name, table in self.channels.items():
             max_gap = table.max_gap or _GAP_PERIODS * self.period
             channels.append(Channel(name=name, unit=table.unit, range=table.range, max_gap=max_gap))
-        return Series(period=self.period, horizon=self.horizon, channels=tuple(channels))
+        is_built_in = self.model in BUILT_IN and self.horizon > 0
+        return Series(period=self.period, horizon=self.horizon, channels=tuple(channels), earlier_days=is_built_in)
 
 
 def is_description(source: str | Path) -> bool:
@@ -103,8 +104,8 @@ def build(path: Path, seed: int = 0) -> BuiltModel:
     card = _describe(replace(built.card, name=name), description)
     if problem := card.find_series_problem():
         raise ConfigError(f"{path}: {problem}")
-    if description.window not in (None, card.input_shape[0]):
-        raise ConfigError(f"{path}: `window` is {description.window}, but the model takes {card.input_shape[0]} rows")
+    if description.window not in (None, card.window):
+        raise ConfigError(f"{path}: `window` is {description.window}, but the model takes {card.window} rows")
     try:
         return replace(built, card=ModelCard.decode(card.encode()))
     except RemoteProtocolError as error:
@@ -136,7 +137,11 @@ def _build_own(description: Description, path: Path) -> BuiltModel:
 
 
 def _describe(card: ModelCard, description: Description) -> ModelCard:
-    card = replace(card, series=description.series)
+    series = description.series
+    # The user's file may be an export of the built-in forecaster.
+    if card.series is not None and card.series.earlier_days:
+        series = replace(series, earlier_days=True)
+    card = replace(card, series=series)
     if len(card.outputs) == 1:
         names = description.classes or card.class_names
         card = replace(card, outputs=(replace(card.output, class_names=names, forecasts=description.horizon > 0),))

@@ -1,7 +1,7 @@
 """The built-in detector, forecaster and classifier. They are written with the importer's primitives.
 
-None needs statistics of the fleet. The detector takes values that each device has standardized. The other two scale
-each window by its own spread, and by the ranges in the card.
+None needs statistics of the fleet. The detector takes values that each device has standardized, and so does a
+classifier with a normal class. The others scale each window by its own spread, and by the ranges in the card.
 """
 
 from __future__ import annotations
@@ -15,24 +15,27 @@ import numpy as np
 from fleetfed.models.builder.assembly import DEFAULT_BATCH, BuiltModel, assemble
 from fleetfed.models.importer.autodiff import functions as f
 from fleetfed.models.importer.autodiff.products import matmul
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis
+from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis, take, transpose
 from fleetfed.models.importer.autodiff.tensor import Tensor, total
 from fleetfed.models.importer.program import Program, Variables, Weight
 from fleetfed.models.importer.signatures import write_program
 from fleetfed.models.zoo import initial_weights
+from fleetfed.shared.data.own_statistics import DEVIATIONS_IN_RANGE
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, Output, Scaling, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
-from fleetfed.shared.model.series import Series
+from fleetfed.shared.model.series import DAY_ROWS, Series, find_normal_class
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 1
+VERSION: Final = 2
 """Raised whenever the same description would give another file."""
-_LEARNING_RATE: Final = 1e-3
+_ADAM: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=1e-3)
+_SGD: Final = OptimizerSettings(optimizer=Optimizer.SGD, learning_rate=0.05)
 _HIDDEN: Final = 64
 _LARGEST_CODE: Final = 8
-_FILTERS: Final = 16
-_FILTER_ROWS: Final = 5
+_FORECASTER_HIDDEN: Final = 32
+_RECENT_ROWS: Final = 3
+_BLOCKS: Final = 4
 _RESOLUTION: Final = 1e-3
 """The fraction of a channel's range that counts as the spread of a constant window."""
 
@@ -40,7 +43,7 @@ _RESOLUTION: Final = 1e-3
 def build_network(name: str, series: Series, window: int, classes: Sequence[str], seed: int) -> BuiltModel:
     """Return a classifier if there are classes, a forecaster if there is a horizon, and otherwise a detector."""
     if classes:
-        program = _classifier(series, window, len(classes))
+        program = _classifier(series, window, classes)
     elif series.horizon:
         program = _forecaster(series, window)
     else:
@@ -52,9 +55,15 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
         metadata={},
         name=name,
         builder=f"fleetfed sensors {VERSION}",
-        optimizer=OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=_LEARNING_RATE),
+        # With Adam, a device that knows one class would move the weights as far as one with a rare fault.
+        optimizer=_SGD if classes else _ADAM,
+        series=series,
     )
-    return assemble(data, card, initial_weights(card, seed), "float32")
+    weights = initial_weights(card, seed)
+    if series.horizon:
+        # Without its last layer, the untrained forecaster repeats the last value.
+        weights[-_FORECASTER_HIDDEN - 1 :] = 0
+    return assemble(data, card, weights, "float32")
 
 
 def _detector(window: int, channels: int) -> Program:
@@ -77,51 +86,75 @@ def _detector(window: int, channels: int) -> Program:
 
 
 def _forecaster(series: Series, window: int) -> Program:
-    """Return a model of the change from the last row, with reversible instance normalization (Kim et al. 2022)."""
+    """Return a model of the change from the last row, with reversible instance normalization (Kim et al. 2022).
+
+    All channels share one network, which gets the channel's number as a one-hot vector.
+    """
     channels, widths = len(series.channels), _widths(series)
+    inputs = _RECENT_ROWS + _BLOCKS + DAY_ROWS + channels
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = feeds["x"]
-        last = cut_axis(x, 1, window - 1, None)
+        last = cut_axis(x, 1, DAY_ROWS + window - 1, None)
         changes = (x - last) / widths
-        spread = _spread(changes)
-        change = _perceptron(variables, "dense", _flat(changes / spread))
+        at_target = cut_axis(changes, 1, DAY_ROWS // 2, DAY_ROWS)
+        usual_changes = at_target - cut_axis(changes, 1, 0, DAY_ROWS // 2)
+        median_change = cut_axis(usual_changes, 1, 2, None)
+        recent = cut_axis(changes, 1, DAY_ROWS, None)
+        # A flat window, such as solar power before sunrise, must still allow the usual change.
+        spread = f.sqrt(f.square(_spread(recent)) + f.square(median_change * 0.5))
+        days = f.clip(concatenate([usual_changes, at_target], 1) / spread, -3.0, 3.0)
+        one_hot = last * 0.0 + np.eye(channels, dtype=np.float32)
+        features = transpose(concatenate([_summarize(recent) / spread, days, one_hot], 1), 0, 2, 1)
+        change = _perceptron(variables, "dense", features.reshape(-1, inputs)).reshape(-1, channels)
         return [_flat(last) + change * _flat(spread) * widths]
 
     return Program(
-        inputs=(Input(shape=(window, channels), scaling=Scaling.OTHER),),
+        inputs=(Input(shape=(DAY_ROWS + window, channels), scaling=Scaling.OTHER),),
         outputs=(Output(shape=(channels,), task=Task.REGRESSION, loss="mean_absolute_error"),),
-        weights=_weights("dense", window * channels, _HIDDEN, channels),
+        weights=_weights("dense", inputs, _FORECASTER_HIDDEN, 1),
         forward=forward,
         # Squares would chase the jumps that no window announces. The loss is in percent of each range.
         distance=lambda difference: f.absolute(difference / (widths / 100)),
     )
 
 
-def _classifier(series: Series, window: int, classes: int) -> Program:
-    """Return a model of each channel's level and spread, and of short patterns anywhere in the window."""
-    channels, widths = len(series.channels), _widths(series)
-    centers = np.array([np.mean(channel.range) for channel in series.channels], np.float32)
-    rows = min(_FILTER_ROWS, window)
-    places = window - rows + 1
+def _summarize(x: Tensor) -> Tensor:
+    """Return the three rows before the last, and the means of the first four fifths. A short window repeats rows."""
+    rows = x.shape[1]
+    recent = take(x, 1, np.maximum(np.arange(-_RECENT_ROWS, 0) + rows - 1, 0))
+    size = max(rows // (_BLOCKS + 1), 1)
+    starts = [min(number * size, rows - 1) for number in range(_BLOCKS)]
+    return concatenate([recent, *(_mean_over_rows(cut_axis(x, 1, start, start + size)) for start in starts)], 1)
+
+
+def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
+    """Return a model of five statistics of each channel."""
+    channels = len(series.channels)
+    if find_normal_class(classes) is None:
+        scaling, widths = Scaling.OTHER, _widths(series)
+        centers = np.array([np.mean(channel.range) for channel in series.channels], np.float32)
+    else:
+        # A fault often moves a channel by a tiny part of its range, and by less than machines differ.
+        scaling, widths = Scaling.DEVICE, np.full(channels, DEVIATIONS_IN_RANGE, np.float32)
+        centers = np.zeros(channels, np.float32)
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = (feeds["x"] - centers) / widths
         level = _mean_over_rows(x)
         spread = _spread(x - level)
+        roughness = _spread(cut_axis(x, 1, 1, None) - cut_axis(x, 1, 0, window - 1))
         shape = (x - level) / spread
-        patches = concatenate([cut_axis(shape, 1, row, row + places) for row in range(rows)], 2)
-        filtered = f.relu(_dense(variables, "filters_0", patches.reshape(-1, rows * channels)))
-        patterns = _mean_over_rows(filtered.reshape(x.shape[0], places, _FILTERS))
-        # The constants bring usual levels and spreads to about 1.
-        features = concatenate([_flat(level * 8.0), _flat(f.log(spread * 50.0)), _flat(patterns)], 1)
-        return [_perceptron(variables, "dense", features)]
+        trend = _mean_over_rows(cut_axis(shape, 1, window // 2, None))
+        correlation = _mean_over_rows(shape * take(shape, 2, np.roll(np.arange(channels), 1)))
+        # The constants bring usual values to about 1.
+        features = [level * 8.0, f.log(spread * 50.0), f.log(roughness * 50.0), trend * 2.0, correlation * 2.0]
+        return [_perceptron(variables, "dense", f.clip(_flat(concatenate(features, 1)), -6.0, 6.0))]
 
-    head = _weights("dense", 2 * channels + _FILTERS, _HIDDEN, classes)
     return Program(
-        inputs=(Input(shape=(window, channels), scaling=Scaling.OTHER),),
-        outputs=(Output(shape=(classes,), classes=classes, probabilities=True),),
-        weights=_weights("filters", rows * channels, _FILTERS) | head,
+        inputs=(Input(shape=(window, channels), scaling=scaling),),
+        outputs=(Output(shape=(len(classes),), classes=len(classes), class_names=tuple(classes), probabilities=True),),
+        weights=_weights("dense", 5 * channels, _HIDDEN, len(classes)),
         forward=forward,
     )
 

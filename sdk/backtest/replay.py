@@ -13,7 +13,6 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.device.sensors import monitor
-from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
@@ -25,7 +24,7 @@ from fleetfed.shared.data.readings.recording import Recording
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
-from fleetfed.shared.model.series import ANOMALY_MARGIN, Series
+from fleetfed.shared.model.series import ANOMALY_MARGIN, ENOUGH_WINDOWS, Series
 
 FIRST_ROUNDS: Final = 20
 RENEWAL_ROUNDS: Final = 3

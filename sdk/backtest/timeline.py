@@ -8,8 +8,8 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.serving.calibration import ENOUGH_WINDOWS
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.series import ENOUGH_WINDOWS
 
 DAY: Final = 86_400.0
 WEEK: Final = 7 * DAY

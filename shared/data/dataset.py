@@ -125,7 +125,7 @@ class Dataset:
         """Return a whole data set without absurd examples, standardized by the statistics of each machine.
 
         Args:
-            card: a card with `Scaling.DEVICE`.
+            card: a detector's card with `Scaling.DEVICE`.
             sizes: the number of consecutive examples of each machine.
         """
         (x,) = self.all_inputs.values()
@@ -138,11 +138,15 @@ class Dataset:
             plausible.append(own_statistics.find_plausible(part, own))
             statistics.append(OwnStatistics(own.mean * np.float32(scale), own.std * np.float32(scale)))
         kept = self.take(np.flatnonzero(np.concatenate(plausible)))
-        kept.statistics = statistics
-        kept._machine_ends = ends
+        kept.use_statistics(list(zip(sizes, statistics, strict=True)))
         if absurd := len(self) - len(kept):
             kept.notes += (f"skipped {absurd} of {len(self)} examples with a value far from all others",)
         return kept
+
+    def use_statistics(self, parts: Sequence[tuple[int, OwnStatistics]]) -> None:
+        """Make `batch` standardize consecutive parts of the whole data set. Each has a size and its statistics."""
+        self.statistics = [statistics for _, statistics in parts]
+        self._machine_ends = np.cumsum([size for size, _ in parts])
 
     def rows(self, indices: Indices) -> Indices:
         """Return the positions of the chosen examples in the whole data set."""
@@ -236,6 +240,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         config: the source.
         card: the model's card. Without one, the data is only read, and labels may be strings, numbers or missing.
         arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
+            A backtest passes a machine's `MachineExamples`.
 
     Raises:
         DataError: the data is missing, or much of it is corrupt or does not fit. The message gives location and fix.
@@ -244,15 +249,29 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     READING.left_out = 0, False
     if arrays is None and readings.has_readings(config, card):
         whole = _load_readings(config, card)
+    elif card is not None and isinstance(arrays, readings.MachineExamples):
+        whole = of_machines([arrays], card)
     else:
         whole = _load_examples(config, card, arrays)
-        if card is not None and card.scales_on_device:
+        if card is not None and card.names_faults:
+            whole.use_statistics([(len(whole), _measure_normal_class(whole, card))])
+        elif card is not None and card.scales_on_device:
             if whole.all_targets.size:
                 raise DataError(DataProblem.UNFIT, f"model {card.name} is a detector. Remove the data's targets")
             whole = whole.standardized(card, [len(whole)])
     if not len(whole):
         raise DataError(DataProblem.UNFIT, "every example has a value far from all others. Check the sensors")
     return whole
+
+
+def _measure_normal_class(whole: Dataset, card: ModelCard) -> OwnStatistics:
+    assert card.series is not None
+    assert card.normal_class is not None
+    normal, _ = whole.batch(np.flatnonzero(whole.y == card.normal_class))
+    if not len(normal):
+        problem = f"model {card.name} compares each machine with its class {card.class_names[card.normal_class]}"
+        raise DataError(DataProblem.UNFIT, f"{problem}, but no example has that class. Add some")
+    return own_statistics.measure_for_classes(normal, card.series)
 
 
 def _load_readings(config: DataConfig, card: ModelCard | None) -> Dataset:
@@ -276,7 +295,9 @@ def of_machines(machines: Sequence[readings.MachineExamples], card: ModelCard) -
     x = np.concatenate([each.x for each in machines])
     y = np.concatenate([each.y for each in machines])
     whole = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
-    if card.scales_on_device:
+    if card.names_faults:
+        whole.use_statistics([season for each in machines for season in each.seasons])
+    elif card.scales_on_device:
         return whole.standardized(card, [len(each.x) for each in machines])
     return whole
 

@@ -5,6 +5,7 @@ A fleet's standard deviation is mostly the difference between its machines, and 
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -13,6 +14,10 @@ from numpy.typing import NDArray
 from fleetfed.shared.model.arrays import Array, passes
 from fleetfed.shared.model.series import Series
 
+DEVIATIONS_IN_RANGE: Final = 30.0
+"""The standard deviations that a classifier treats as a channel's whole range."""
+_DRIFTING: Final = 0.3
+"""The share of a channel's variance that a straight line over time must explain for the channel to drift."""
 _SAMPLED: Final = 1 << 19
 _CLIPPED: Final = 0.01
 """The fraction at each end that is clipped."""
@@ -34,6 +39,10 @@ class OwnStatistics(NamedTuple):
         standardized: NDArray[np.float32] = (x.astype(np.float32, copy=False) - self.mean) / self.std
         return standardized
 
+    def describe(self) -> dict[str, list[float]]:
+        """Return the entries for ``model.json``."""
+        return {"mean": self.mean.tolist(), "std": self.std.tolist()}
+
 
 def measure(x: Array, series: Series | None) -> OwnStatistics:
     """Return robust statistics of one machine's examples, which have the shape (n, ..., channels)."""
@@ -47,6 +56,24 @@ def measure(x: Array, series: Series | None) -> OwnStatistics:
         fallback = np.array([np.ptp(channel.range) / 100 for channel in series.channels])
     std = np.where(std > 1e-7 * np.abs(mean), std, fallback)
     return OwnStatistics(mean.astype(np.float32), np.maximum(std, 1e-30).astype(np.float32))
+
+
+def measure_for_classes(normal: Array, series: Series) -> OwnStatistics:
+    """Return a classifier's statistics of normal windows of shape (n, rows, channels), which are in order of time.
+
+    A drifting channel is scaled by its range. Otherwise, the classifier would learn that a fault is what comes later.
+    """
+    mean, std = measure(normal, series)
+    is_drifting = find_drifting(normal.mean(axis=1, dtype=np.float64) - mean, np.square(std, dtype=np.float64))
+    widths = np.array([np.ptp(channel.range) for channel in series.channels], np.float32)
+    return OwnStatistics(mean, np.where(is_drifting, np.maximum(widths / DEVIATIONS_IN_RANGE, std), std))
+
+
+def find_drifting(levels: Array, variances: Array) -> NDArray[np.bool_]:
+    """Return for each channel whether it drifts, from its levels of shape (n, channels) in order of time."""
+    line = np.linspace(-1, 1, len(levels)) * math.sqrt(3)
+    explained = np.square(line @ levels / len(levels))
+    return np.asarray(explained > _DRIFTING * variances)
 
 
 def _moments(values: NDArray[np.float64]) -> tuple[float, float]:

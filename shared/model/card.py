@@ -19,7 +19,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Origin, Rehearsal
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.pixels import BYTES, UNIT, Pixels, picture_shape
-from fleetfed.shared.model.series import MOST_ROWS, Series
+from fleetfed.shared.model.series import MOST_ROWS, Series, find_normal_class
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
@@ -421,6 +421,21 @@ class ModelCard:
         return any(each.scaling is Scaling.DEVICE for each in self.inputs)
 
     @property
+    def normal_class(self) -> int | None:
+        """The class that means a healthy machine, if this is a classifier of channels that has one."""
+        return find_normal_class(self.class_names) if self.series and self.task is Task.CLASSIFICATION else None
+
+    @property
+    def names_faults(self) -> bool:
+        """Whether this is a classifier that sees each machine relative to its normal readings."""
+        return self.scales_on_device and self.normal_class is not None
+
+    @property
+    def window(self) -> int:
+        """The number of consecutive rows that a model of channels takes."""
+        return self.input_shape[0] - (self.series.day_rows if self.series else 0)
+
+    @property
     def is_imported(self) -> bool:
         """Whether the model was made from an ordinary .tflite."""
         return self.builder.startswith("fleetfed importer")
@@ -500,8 +515,11 @@ class ModelCard:
             raise _malformed("two outputs have the same name")
         for output in self.outputs:
             output.validate(self.inputs)
-        if self.scales_on_device and not (self.is_detector and self.inputs[0].dtype == FLOAT32):
-            raise _malformed("only an autoencoder of measured values can be standardized on each device")
+        if self.scales_on_device and not ((self.is_detector or self.names_faults) and self.inputs[0].dtype == FLOAT32):
+            raise _malformed(
+                "only an autoencoder of measured values, or a classifier of channels with the class `normal`, can be "
+                "standardized on each device"
+            )
         if problem := self.find_series_problem():
             raise _malformed(problem)
         if self.kinds and len(self.kinds) != len(self.tensors):
@@ -551,7 +569,7 @@ class ModelCard:
         if len(self.inputs) != 1 or len(self.outputs) != 1 or self.inputs[0].dtype != FLOAT32:
             return "a model of channels needs one input of measured values, and one output"
         row = (len(self.series.channels),)
-        if self.input_shape[1:] != row or self.input_shape[0] > MOST_ROWS:
+        if self.input_shape[1:] != row or not 0 < self.window <= MOST_ROWS:
             return f"the input must have shape (window, {row[0]}) and at most {MOST_ROWS} rows, not {self.input_shape}"
         is_classifier = self.task is Task.CLASSIFICATION and self.output.target_shape == ()
         if self.series.horizon and (self.task, self.output.shape) != (Task.REGRESSION, row):

@@ -6,16 +6,23 @@ It never names a topic. Otherwise, the coordinator could make a device learn fro
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire import codec
 
 MOST_CHANNELS: Final = 64
 MOST_ROWS: Final = 4096
 """The limit on a window, on a horizon and on a gap, in periods."""
 ANOMALY_MARGIN: Final = 1.4
 """The default of ``release.anomaly_margin``."""
+ENOUGH_WINDOWS: Final = 200
+"""The normal windows that a machine needs before its statistics are used for results."""
+DAY_ROWS: Final = 6
+"""The rows that `Series.earlier_days` puts before a window."""
+_HEALTHY: Final = ("normal", "ok", "good", "healthy")
 Period = Annotated[float, Range(0.01, 86_400.0)]
 ValidRange = Annotated[tuple[Annotated[float, Range(-1e15, 1e15)], ...], Length(2, 2)]
 
@@ -39,17 +46,25 @@ class Channel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """The time series that a model takes. The input's shape, (window, channels), gives the length of a window.
+    """The time series that a model takes. The input has the shape (`day_rows` + window, channels).
 
     Attributes:
         period: the seconds from one row to the next. Rows are at its multiples in Unix time.
         horizon: the rows from a window's last row to a forecaster's target; 0 for other models.
         channels: the columns of a row, in order.
+        earlier_days: whether six rows precede a forecaster's window. For its last row and then for the target, they
+            hold the value a day earlier, that a week earlier, and the median of seven days.
     """
 
     period: Period
     horizon: Annotated[int, Range(0, MOST_ROWS)] = 0
     channels: Annotated[tuple[Channel, ...], Length(1, MOST_CHANNELS)]
+    earlier_days: bool = field(default=False, metadata=codec.MUST_UNDERSTAND)
+
+    @property
+    def day_rows(self) -> int:
+        """The number of rows from earlier days with which the input begins."""
+        return DAY_ROWS if self.earlier_days else 0
 
     @property
     def names(self) -> list[str]:
@@ -65,6 +80,8 @@ class Series:
         """Return how the fields contradict each other, or an empty string."""
         if len(set(self.names)) != len(self.channels):
             return "two channels have the same name"
+        if self.earlier_days and not self.horizon:
+            return "only a forecaster takes rows from earlier days"
         for channel in self.channels:
             low, high = channel.range
             if not re.fullmatch(r"[\w-]+( [\w-]+)*", channel.name) or not channel.unit.isprintable():
@@ -75,3 +92,9 @@ class Series:
                 limits = f"{self.period:g} to {MOST_ROWS * self.period:g} seconds"
                 return f"max_gap of channel {channel.name} must be {limits}, but is {channel.max_gap:g}"
         return ""
+
+
+def find_normal_class(names: Sequence[str]) -> int | None:
+    """Return the number of the class that means a healthy machine, or None."""
+    lowered = [name.lower() for name in names]
+    return next((lowered.index(name) for name in _HEALTHY if name in lowered), None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -12,15 +12,16 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.data import fingerprints
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.own_statistics import OwnStatistics, measure_for_classes
 from fleetfed.shared.data.readings import logs, store
 from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped
 from fleetfed.shared.data.readings.recording import ALARM, Recording, Stretch
 from fleetfed.shared.data.readings.stuck import find_stuck
-from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
+from fleetfed.shared.data.readings.windows import DAY, Grid, Rows, row_of
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import Series
+from fleetfed.shared.model.series import ENOUGH_WINDOWS, Series
 
 MOST_WINDOWS: Final = 2000
 """The windows of one machine that train. Neighboring windows differ by one row, so more would add little."""
@@ -31,6 +32,11 @@ _LEFT_OUT: Final = -1
 _UNLABELED: Final = 0
 _DECLARED_NORMAL: Final = 1
 """The groups of rows for a model without classes. A classifier's groups are its classes."""
+_STATISTICS_SECONDS: Final = 28 * DAY
+"""How far back a classifier's statistics reach. Labeled faults may be much older."""
+_SEASON_SECONDS: Final = 7 * DAY
+"""Labeled windows that are this close share their statistics."""
+_AFTERMATH_SECONDS: Final = DAY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -45,6 +51,9 @@ class MachineExamples:
         stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
         last_label: a number that changes with each new label.
         silent: the channels without any value.
+        statistics: for a card that `names_faults`, what is normal for the machine now; None without normal windows.
+        normal: the number of windows that those statistics were chosen from.
+        seasons: for such a card, the sizes of consecutive parts of ``x``, each with what was normal at its time.
     """
 
     x: Array
@@ -54,6 +63,9 @@ class MachineExamples:
     stuck_after: list[int]
     last_label: int
     silent: list[str]
+    statistics: OwnStatistics | None = None
+    normal: int = 0
+    seasons: tuple[tuple[int, OwnStatistics], ...] = ()
 
 
 def has_readings(config: DataConfig, card: ModelCard | None) -> bool:
@@ -109,19 +121,25 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     of the three longest alarms.
     """
     series = card.series
-    size = card.input_shape[0]
+    size = card.window
     assert series is not None
     grid = Grid(series, recording)
     rows = grid.recorded_rows(_MOST_VALUES // max(len(series.channels), 4))
     values = grid.values(rows)
-    groups = _group_rows(rows, _without_short_alarms(recording.stretches, rows, series), card, series, skipped)
+    stretches = _without_short_alarms(recording.stretches, rows, series)
+    if card.classes:
+        groups = _paint(rows, classify_stretches(stretches, card, skipped), series, _LEFT_OUT)
+    else:
+        groups = _paint(rows, [(each, _health(each.is_normal)) for each in stretches], series, _UNLABELED)
     lowest_declared = 0 if card.classes else _DECLARED_NORMAL
     is_declared = groups >= lowest_declared
     stuck_after = []
+    is_broken = np.zeros(len(rows), np.bool_)
     for column in values.T:
         limit, is_stuck = find_stuck(column, size, is_declared)
         stuck_after.append(limit)
-        groups[is_stuck | np.isnan(column)] = _LEFT_OUT
+        is_broken |= is_stuck | np.isnan(column)
+    groups[is_broken] = _LEFT_OUT
 
     ends = _complete_spans(rows, groups, size + series.horizon, same_group=bool(card.classes)) - series.horizon
     chosen = ends[_sample(rows[ends], groups[ends], most)]
@@ -131,8 +149,8 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     elif series.horizon:
         y = values[chosen + series.horizon]
     labels = [each for each in recording.stretches if each.label != ALARM]
-    return MachineExamples(
-        x=grid.windows(rows[chosen], size),
+    examples = MachineExamples(
+        x=grid.windows(rows[chosen], card.input_shape[0]),
         y=y,
         available=len(ends),
         rows=len(rows),
@@ -140,6 +158,59 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
         last_label=zlib.crc32(repr(labels[-1:]).encode()),
         silent=[name for name in series.names if not len(recording.readings.get(name, ()))],
     )
+    if not card.names_faults:
+        return examples
+    normal = _NormalWindows(grid, rows[~is_broken], stretches, card, most)
+    if not len(normal.ends):
+        return replace(examples, x=examples.x[:0], y=y[:0])
+    statistics, count = normal.measure(rows[-1])
+    return replace(examples, statistics=statistics, normal=count, seasons=normal.seasons(rows[chosen]))
+
+
+class _NormalWindows:
+    """The windows that give a classifier's statistics: those that are labeled normal, or have no label and no alarm.
+
+    Attributes:
+        ends: their last rows, in order.
+    """
+
+    def __init__(self, grid: Grid, rows: Rows, stretches: list[Stretch], card: ModelCard, most: int) -> None:
+        assert card.series is not None
+        self._grid, self._series, self._size, self._most = grid, card.series, card.window, most
+        classes = classify_stretches(stretches, card, Skipped())
+        marks = [(stretch, _health(number == card.normal_class)) for stretch, number in classes]
+        # A fault is often labeled while it still lasts. So the time after it counts only if there is too little else.
+        faults = [stretch for stretch, group in marks if group == _LEFT_OUT and stretch.label != ALARM]
+        aftermaths = [(each._replace(before=each.before + _AFTERMATH_SECONDS), _LEFT_OUT) for each in faults]
+        self.ends, self._groups = self._find(rows, aftermaths + marks)
+        if len(self.ends) < ENOUGH_WINDOWS:
+            self.ends, self._groups = self._find(rows, marks)
+
+    def _find(self, rows: Rows, marks: list[tuple[Stretch, int]]) -> tuple[Rows, NDArray[np.int32]]:
+        groups = _paint(rows, marks, self._series, _UNLABELED)
+        found = _complete_spans(rows, groups, self._size, same_group=False)
+        return rows[found], groups[found]
+
+    def measure(self, row: int) -> tuple[OwnStatistics, int]:
+        """Return the statistics of the four weeks up to a row, and the number of windows in those weeks."""
+        first, end = np.searchsorted(self.ends, [row - _STATISTICS_SECONDS // self._series.period, row + 1])
+        count = int(end - first)
+        if count < ENOUGH_WINDOWS:
+            nearest = np.argsort(np.abs(self.ends - row))[:ENOUGH_WINDOWS]
+            first, end = nearest.min(), nearest.max() + 1
+        ends = self.ends[first:end]
+        chosen = ends[_sample(ends, self._groups[first:end], self._most)]
+        return measure_for_classes(self._grid.spans(chosen, self._size), self._series), count
+
+    def seasons(self, labeled: Rows) -> tuple[tuple[int, OwnStatistics], ...]:
+        """Return `MachineExamples.seasons`. By today's statistics, last winter's fault would mostly show the winter."""
+        seasons = []
+        while len(labeled):
+            earlier = labeled[labeled < labeled[-1] - _SEASON_SECONDS // self._series.period]
+            statistics, _ = self.measure(labeled[-1])
+            seasons.append((len(labeled) - len(earlier), statistics))
+            labeled = earlier
+        return tuple(reversed(seasons))
 
 
 def _without_short_alarms(stretches: list[Stretch], rows: Rows, series: Series) -> list[Stretch]:
@@ -153,19 +224,39 @@ def _without_short_alarms(stretches: list[Stretch], rows: Rows, series: Series) 
     return alarms[:_LONGEST_ALARMS] + [each for each in stretches if each.label != ALARM]
 
 
-def _group_rows(
-    rows: Rows, stretches: list[Stretch], card: ModelCard, series: Series, skipped: Skipped
-) -> NDArray[np.int32]:
-    groups = np.full(len(rows), _LEFT_OUT if card.classes else _UNLABELED, np.int32)
+def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:
+    """Return each stretch with the number of its class, or -1. Count the labels that name no class."""
     classes = {str(number): number for number in range(card.classes)}
     classes |= {name: number for number, name in enumerate(card.class_names)}
+    marks = []
     for stretch in stretches:
-        if card.classes:
-            group = classes.get(stretch.label, _LEFT_OUT)
-            if group == _LEFT_OUT and stretch.label != ALARM:
-                skipped[LABELS, Cause.BAD_LABEL] += 1
-        else:
-            group = _DECLARED_NORMAL if stretch.is_normal else _LEFT_OUT
+        number = classes.get(stretch.label)
+        if number is None and stretch.is_normal:
+            number = card.normal_class
+        if number is None and stretch.label != ALARM:
+            skipped[LABELS, Cause.BAD_LABEL] += 1
+        marks.append((stretch, _LEFT_OUT if number is None else number))
+    return marks
+
+
+def label_windows(rows: Rows, stretches: list[Stretch], card: ModelCard) -> NDArray[np.int32]:
+    """Return for each row the class of the window that ends in it, or -1 unless all its rows are there and have it."""
+    assert card.series is not None
+    groups = _paint(rows, classify_stretches(stretches, card, Skipped()), card.series, _LEFT_OUT)
+    ends = _complete_spans(rows, groups, card.window, same_group=True)
+    classes = np.full(len(rows), _LEFT_OUT, np.int32)
+    classes[ends] = groups[ends]
+    return classes
+
+
+def _health(is_normal: bool) -> int:
+    return _DECLARED_NORMAL if is_normal else _LEFT_OUT
+
+
+def _paint(rows: Rows, marks: list[tuple[Stretch, int]], series: Series, default: int) -> NDArray[np.int32]:
+    """Return for each row the group of the last stretch that covers it."""
+    groups = np.full(len(rows), default, np.int32)
+    for stretch, group in marks:
         bounds = [row_of(stretch.since, series.period), row_of(stretch.before, series.period)]
         first, end = np.searchsorted(rows, bounds)
         groups[first:end] = group
@@ -212,7 +303,10 @@ def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, ca
         return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"
     if silent:
         return f"no reading of {', '.join(silent)} is stored yet. `fleetfed-device check` shows what arrives"
-    seconds = (card.input_shape[0] + card.series.horizon) * card.series.period
+    if any(each.available for each in machines.values()):
+        where = config.path or "the stored readings"
+        return f"{where}: every window has a fault, so the machine has no statistics. Add readings of normal operation"
+    seconds = (card.window + card.series.horizon) * card.series.period
     condition = "within one label" if card.classes else "without an alarm or a fault"
     where = config.path or "the stored readings"
     return f"{where}: there is no complete window yet. That takes {seconds:g} s of all channels, {condition}"

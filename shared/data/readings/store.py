@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -110,6 +111,13 @@ class ReadingStore:
         """Return a machine's readings from a Unix time on, by channel."""
         with storage_errors(self._path):
             return _readings(self._db, machine, self._units, since)
+
+    def around(self, machine: str, spans: Sequence[tuple[float, float]]) -> dict[str, Array]:
+        """Return a machine's readings between some pairs of Unix times, and those that were written with them."""
+        overlaps = " OR ".join(["(latest >= ? AND earliest <= ?)"] * len(spans))
+        query = f"SELECT channel, unit, packed FROM readings WHERE machine = ? AND ({overlaps}) ORDER BY id"  # noqa: S608
+        with storage_errors(self._path):
+            return _join(self._db.execute(query, (machine, *chain(*spans))), self._units, 0.0)
 
     def write(self, changes: Mapping[str, Changes]) -> None:
         """Store the changes of all machines at once, so that no reading is visible without its alarm."""
@@ -215,9 +223,13 @@ def read_recording(path: Path, machine: str, units: Mapping[str, str]) -> Record
 
 
 def _readings(db: sqlite3.Connection, machine: str, units: Mapping[str, str], since: float) -> dict[str, Array]:
-    found = {channel: bytearray() for channel in units}
     query = "SELECT channel, unit, packed FROM readings WHERE machine = ? AND latest >= ? ORDER BY id"
-    for channel, unit, packed in db.execute(query, (machine, since)):
+    return _join(db.execute(query, (machine, since)), units, since)
+
+
+def _join(rows: sqlite3.Cursor, units: Mapping[str, str], since: float) -> dict[str, Array]:
+    found = {channel: bytearray() for channel in units}
+    for channel, unit, packed in rows:
         if units.get(channel) == unit:
             found[channel] += packed
     return {channel: _unpack(found.pop(channel), since) for channel in units}

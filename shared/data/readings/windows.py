@@ -19,6 +19,8 @@ from fleetfed.shared.model.series import Channel, Series
 Rows = NDArray[np.int64]
 """Numbers of rows."""
 
+DAY: Final = 86_400.0
+_DAYS: Final = 7
 _ROUNDING: Final = 1e-5
 """Seconds by which a reading may follow its row. Neither a time nor a period is exact in binary."""
 
@@ -28,10 +30,30 @@ def row_of(time: float, period: float) -> int:
     return math.ceil((time - _ROUNDING) / period)
 
 
-class Grid:
-    """The rows of one machine."""
+def day_lags(series: Series) -> Rows:
+    """Return how far the same times on seven earlier days lie before a window's last row, in rows.
 
-    def __init__(self, series: Series, recording: Recording) -> None:
+    The shape is (2, 7), for the last row's time of day and for the target's. No lag is negative.
+    """
+    lags = np.round(_days_back(series) * DAY / series.period).astype(np.int64)
+    return np.stack([lags, lags - series.horizon])
+
+
+def _days_back(series: Series) -> Rows:
+    return row_of(series.horizon * series.period, DAY) + np.arange(_DAYS, dtype=np.int64)
+
+
+def join_days(days: Array, windows: Array) -> NDArray[np.float32]:
+    """Put the result of `Grid.earlier_days` before windows. The last value replaces what no earlier day has."""
+    return np.concatenate([np.where(np.isnan(days), windows[:, -1:], days), windows], axis=1)
+
+
+class Grid:
+    """The rows of one machine. Earlier days count as missing if they lie more than ``keep_seconds`` before a window."""
+
+    def __init__(self, series: Series, recording: Recording, keep_seconds: float = math.inf) -> None:
+        self._series = series
+        self._keep_seconds = keep_seconds
         self._channels = [_Held(each, recording, series.period) for each in series.channels]
 
     def values(self, rows: Rows) -> NDArray[np.float32]:
@@ -39,8 +61,28 @@ class Grid:
         return np.stack([channel.at(rows) for channel in self._channels], axis=-1)
 
     def windows(self, ends: Rows, size: int) -> NDArray[np.float32]:
-        """Return the windows that end in some rows, of shape (n, size, channels)."""
+        """Return a model's inputs that end in some rows, of shape (n, size, channels)."""
+        windows = self.spans(ends, size - self._series.day_rows)
+        return join_days(self.earlier_days(ends), windows) if self._series.earlier_days else windows
+
+    def spans(self, ends: Rows, size: int) -> NDArray[np.float32]:
+        """Return the consecutive rows that end in some rows, of shape (n, size, channels)."""
         return self.values(ends[:, None] + np.arange(1 - size, 1))
+
+    def earlier_days(self, ends: Rows) -> NDArray[np.float32]:
+        """Return the rows of `Series.earlier_days`, of shape (n, 6, channels).
+
+        The median replaces a missing day. It is NaN if all seven are missing.
+        """
+        same_weekday = int(np.argmin(_days_back(self._series) % _DAYS))
+        parts = []
+        for lags in day_lags(self._series):
+            days = self.values(ends[:, None] - lags)
+            days[:, lags * self._series.period > self._keep_seconds] = np.nan
+            median = _median_of_known(days)
+            single_days = days[:, [0, same_weekday]]
+            parts += [np.where(np.isnan(single_days), median, single_days), median]
+        return np.concatenate(parts, axis=1)
 
     def recorded_rows(self, most: int, index: int = 0) -> Rows:
         """Return the latest rows in which one channel has a value, in order. A gap of years costs nothing."""
@@ -54,6 +96,14 @@ class Grid:
         earlier = np.cumsum(lengths) - lengths
         rows: Rows = np.repeat(starts - earlier, lengths) + np.arange(lengths.sum())
         return rows
+
+
+def _median_of_known(days: Array) -> Array:
+    """Return the median along the second axis. `np.nanmedian` would warn about each machine's first day."""
+    known = np.isfinite(days).sum(axis=1, keepdims=True)
+    middle = np.concatenate([(known - 1) // 2, known // 2], axis=1)
+    median: Array = np.take_along_axis(np.sort(days, axis=1), middle, axis=1).mean(axis=1, keepdims=True)
+    return median
 
 
 class _Held:
