@@ -99,6 +99,7 @@ class Collector:
         self.save(now)
         self._decoder.use(windows)
         demands = self._decoder.demands
+        self._store.period = max(demand.period for demand in demands.values())
         since = now - max(demand.span for demand in demands.values())
         for name, machine in self.machines.items():
             stored = self._store.recent(name, since)
@@ -130,12 +131,12 @@ class Collector:
         machine.days.on_reading(reading.time)
 
     def _add_label(self, name: str, label: Stretch | None) -> None:
-        machine = self.machines.get(name)
-        if machine is None or (label is None and not name):
-            raise SkippedError(Cause.BAD_MACHINE)
         if label is None:
             self._remove_machine(name)
             return
+        machine = self.machines.get(name)
+        if machine is None:
+            raise SkippedError(Cause.BAD_MACHINE)
         if machine.labels >= MOST_LABELS:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
@@ -146,9 +147,12 @@ class Collector:
         self._has_unsaved_news = True
 
     def _remove_machine(self, name: str) -> None:
+        was_stored = self._store.remove(name)
+        if self.machines.pop(name, None) is None and not was_stored:
+            raise SkippedError(Cause.BAD_MACHINE)
         _log.info("machine %r is erased, as a label has asked", name)
-        self._store.remove(name)
-        del self.machines[name]
+        if not self._config.has_wildcard:
+            self._add_machine("")
         self.has_news = True
 
     def save_if_due(self, now: float) -> None:
@@ -199,7 +203,7 @@ class Collector:
 
     def _forget(self, now: float) -> None:
         try:
-            self._store.forget(self._clock, self._config.keep_seconds, now)
+            self._store.forget(self._clock, self._config.keep_seconds, now, keeps_faults=self._config.keeps_faults)
         except CorruptStateError:
             raise
         except StorageError as error:

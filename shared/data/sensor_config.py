@@ -13,6 +13,7 @@ from fleetfed.shared.schema import Length, Range
 
 MOST_MACHINES: Final = 32
 """The number of machines that one device serves."""
+_DEFAULT_DAYS: Final = 28.0
 _Text = Annotated[str, Length(0, 500)]
 ANY_VALUE: Final = "*"
 """In ``where``, this declares that a field does not tell senders apart."""
@@ -98,13 +99,14 @@ class SensorConfig:
         channels: The source of each of the model's channels (docs/how-to/sensors.md).
         results: The beginning of this device's topics for results, labels and status. Defaults to ``fleetfed/`` and
             the device's ID.
-        keep_days: The number of days for which readings from topics are stored.
+        keep_days: The number of days for which readings from topics are stored, including labeled faults. If omitted,
+            labeled faults do not expire, and other readings are stored for 28 days.
     """
 
     broker: SensorBroker | None = None
     channels: dict[str, ChannelSource] = dataclasses.field(default_factory=dict)
     results: _Text = ""
-    keep_days: Annotated[float, Range(0.01, 3650.0)] = 28.0
+    keep_days: Annotated[float, Range(0.01, 3650.0)] | None = None
 
     def __post_init__(self) -> None:
         if "+" in self.results or "#" in self.results or not self.results.isprintable():
@@ -128,8 +130,13 @@ class SensorConfig:
 
     @property
     def keep_seconds(self) -> float:
-        """The age beyond which readings are deleted."""
-        return 86_400 * self.keep_days
+        """The age beyond which ordinary readings are deleted."""
+        return 86_400 * (self.keep_days or _DEFAULT_DAYS)
+
+    @property
+    def keeps_faults(self) -> bool:
+        """Whether labeled faults outlast `keep_seconds`. An owner's own retention applies to everything."""
+        return self.keep_days is None
 
     def find_mismatch(self, units: Mapping[str, str]) -> str:
         """Return why these settings cannot supply a model's channels in these units, or an empty string."""

@@ -14,6 +14,7 @@ from fleetfed.shared.data import fingerprints
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.own_statistics import OwnStatistics, measure_for_classes
 from fleetfed.shared.data.readings import logs, store
+from fleetfed.shared.data.readings.faults import is_kept, kept_spans
 from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped
 from fleetfed.shared.data.readings.recording import ALARM, Recording, Stretch
 from fleetfed.shared.data.readings.stuck import find_stuck
@@ -93,7 +94,7 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
     logged = {}
     if config.path:
         logged = logs.read_log(config.path, config, card.series, skipped)
-    names = store.list_machines(config.readings) if config.readings else list(logged)
+    names = store.list_machines(config.readings, old_faults=bool(card.classes)) if config.readings else list(logged)
     if config.readings and config.sensors:
         # The owner may have added or removed the wildcard.
         names = [name for name in names if bool(name) == config.sensors.has_wildcard]
@@ -101,7 +102,7 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
     found = {}
     for name in names:
         if config.readings:
-            recording = store.read_recording(config.readings, name, card.series.units)
+            recording = store.read_recording(config.readings, name, card.series.units, old_faults=bool(card.classes))
         else:
             recording = logged[name]
         found[name] = choose(recording, card, most, skipped)
@@ -124,7 +125,7 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     size = card.window
     assert series is not None
     grid = Grid(series, recording)
-    rows = grid.recorded_rows(_MOST_VALUES // max(len(series.channels), 4))
+    rows = _candidate_rows(grid, recording, card)
     values = grid.values(rows)
     stretches = _without_short_alarms(recording.stretches, rows, series)
     if card.classes:
@@ -165,6 +166,21 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
         return replace(examples, x=examples.x[:0], y=y[:0])
     statistics, count = normal.measure(rows[-1])
     return replace(examples, statistics=statistics, normal=count, seasons=normal.seasons(rows[chosen]))
+
+
+def _candidate_rows(grid: Grid, recording: Recording, card: ModelCard) -> Rows:
+    """Return the latest rows that fit. For a classifier, those of older faults take up to half of the room."""
+    series = card.series
+    assert series is not None
+    most = _MOST_VALUES // max(len(series.channels), 4)
+    latest = grid.recorded_rows(most)
+    if not card.classes or not len(latest):
+        return latest
+    spans = kept_spans(recording.stretches, series.period)
+    kept = {name: each[is_kept(each["time"], spans)] for name, each in recording.readings.items()}
+    fault_rows = Grid(series, Recording(kept)).recorded_rows(most // 2)
+    older = np.count_nonzero(fault_rows < latest[0])
+    return np.union1d(fault_rows, latest[older:])
 
 
 class _NormalWindows:

@@ -2,6 +2,8 @@
 
 The file holds readings and not windows, so a new model may change window, horizon and period. Each write appends one
 packed row per channel, which touches few pages of the flash.
+
+When the readings of a labeled fault expire or must make room, they move to the table ``fault_readings``.
 """
 
 from __future__ import annotations
@@ -11,12 +13,14 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
+from fleetfed.shared.data.readings.faults import distance_from_onset, is_kept, kept_spans
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, READING, Recording, Stretch
 from fleetfed.shared.data.retention import CLOCK_SCHEMA, DatedRows, RetentionClock
 from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem
@@ -31,6 +35,10 @@ CREATE TABLE readings (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, channel TEXT NOT NULL, unit TEXT NOT NULL,
     earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL, corrected REAL
 );
+CREATE TABLE fault_readings (
+    id INTEGER PRIMARY KEY, machine TEXT NOT NULL, channel TEXT NOT NULL, unit TEXT NOT NULL,
+    earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL, period REAL NOT NULL
+);
 CREATE TABLE stretches (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, since REAL NOT NULL, until REAL NOT NULL, label TEXT NOT NULL
 );
@@ -38,6 +46,19 @@ CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL);
 {CLOCK_SCHEMA}"""
 _ROWS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
 _SUFFIXES: Final = ("", "-wal", "-shm")
+_LARGEST_MACHINE: Final = """
+SELECT machine, sum(is_fault * bytes) > sum(bytes) / 2 FROM (
+    SELECT machine, length(packed) AS bytes, 0 AS is_fault FROM readings
+    UNION ALL SELECT machine, length(packed), 1 FROM fault_readings
+) GROUP BY machine ORDER BY sum(bytes) DESC LIMIT 1
+"""
+_ERASE_UNUSED_STRETCHES: Final = """
+DELETE FROM stretches
+WHERE (until <= (SELECT coalesce(min(earliest), ?) FROM readings) OR machine NOT IN (SELECT name FROM machines))
+AND NOT EXISTS (SELECT 1 FROM fault_readings WHERE machine = stretches.machine AND earliest < until AND latest >= since)
+"""
+_STEPS: Final = 20
+"""A full store drops one in this many of a machine's rows at a time."""
 
 
 @dataclass(slots=True)
@@ -63,6 +84,9 @@ class ReadingStore:
         units: the unit of each channel.
         most_bytes: the size beyond which the oldest readings are deleted.
 
+    Attributes:
+        period: the seconds between stored readings. It determines how much is kept before a fault.
+
     Raises:
         StorageError: the file cannot be used. All methods raise this.
     """
@@ -71,6 +95,7 @@ class ReadingStore:
         self._path = path
         self._units = units
         self._most_bytes = most_bytes
+        self.period = 1.0
         try:
             self._db = self._open()
         except WrongSchemaError:
@@ -126,20 +151,53 @@ class ReadingStore:
                 self._write(machine, each)
             while self._used_bytes() > self._most_bytes:
                 # The machine with the most readings makes room, so that its flood costs no other.
-                largest = self._db.execute(
-                    "SELECT machine, min(id) + (max(id) - min(id)) / 20 FROM readings "
-                    "GROUP BY machine ORDER BY sum(length(packed)) DESC LIMIT 1"
-                ).fetchone()
+                largest = self._db.execute(_LARGEST_MACHINE).fetchone()
                 if largest is None:
                     break
-                self._db.execute("DELETE FROM readings WHERE machine = ? AND id <= ?", largest)
+                machine, has_mostly_faults = largest
+                if has_mostly_faults:
+                    self._shorten_faults(machine)
+                else:
+                    self._drop_oldest(machine)
+
+    def _drop_oldest(self, machine: str) -> None:
+        spans = self._spans(machine)
+        numbers = self._db.execute("SELECT id FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
+        for (number,) in numbers[: len(numbers) // _STEPS + 1]:
+            self._keep_faults(number, spans, NO_END)
+            self._db.execute("DELETE FROM readings WHERE id = ?", (number,))
+
+    def _shorten_faults(self, machine: str) -> None:
+        """Drop the rows that are farthest from the beginning of a fault, so that a long one displaces no short one."""
+        query = "SELECT id, (earliest + latest) / 2 FROM fault_readings WHERE machine = ?"
+        numbers, times = np.array(self._db.execute(query, (machine,)).fetchall()).T
+        farthest_first = np.argsort(-distance_from_onset(times, self._spans(machine)))
+        for number in numbers[farthest_first[: len(numbers) // _STEPS + 1]]:
+            self._db.execute("DELETE FROM fault_readings WHERE id = ?", (int(number),))
+
+    def _spans(self, machine: str) -> Array:
+        # A model with a shorter period must not shorten what is already kept.
+        query = "SELECT coalesce(max(period), 0) FROM fault_readings WHERE machine = ?"
+        (earlier_period,) = self._db.execute(query, (machine,)).fetchone()
+        return kept_spans(_stretches(self._db, machine), max(self.period, earlier_period))
+
+    def _keep_faults(self, number: int, spans: Array, before: float) -> None:
+        """Copy those of a row's readings to ``fault_readings`` that are in the spans and before a Unix time."""
+        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
+        readings = _unpack(packed, 0.0)
+        kept = readings[is_kept(readings["time"], spans) & (readings["time"] < before)]
+        if len(kept):
+            self._db.execute(
+                "INSERT INTO fault_readings (machine, channel, unit, earliest, latest, packed, period) "
+                "SELECT machine, channel, unit, ?, ?, ?, ? FROM readings WHERE id = ?",
+                (*_pack(kept), self.period, number),
+            )
 
     def _write(self, machine: str, changes: Changes) -> None:
         for channel, readings in changes.readings.items():
-            times = readings["time"]
             self._db.execute(
                 "INSERT INTO readings (machine, channel, unit, earliest, latest, packed) VALUES (?, ?, ?, ?, ?, ?)",
-                (machine, channel, self._units[channel], times.min(), times.max(), readings.tobytes()),
+                (machine, channel, self._units[channel], *_pack(readings)),
             )
         for stretch in changes.stretches:
             if stretch.label == ALARM:
@@ -159,13 +217,19 @@ class ReadingStore:
         with storage_errors(self._path):
             return _ROWS.read_clock(self._db, now)
 
-    def forget(self, clock: RetentionClock, keep_seconds: float, now: float) -> None:
-        """Store the clock. Erase what has expired by it, and the machines that have neither readings nor an alarm."""
+    def forget(self, clock: RetentionClock, keep_seconds: float, now: float, *, keeps_faults: bool) -> None:
+        """Store the clock. Erase what has expired by it, and the machines that have neither readings nor an alarm.
+
+        With ``keeps_faults``, labeled faults do not expire. They also outlast their machine.
+        """
         before = clock.cutoff(keep_seconds, now)
         with storage_errors(self._path):
             with transaction(self._db):
                 _ROWS.write_clock(self._db, clock, now)
                 changes = self._db.total_changes
+                if keeps_faults:
+                    self._keep_expiring_faults(before)
+                self._erase_faults(0.0 if keeps_faults else before)
                 _ROWS.erase_expired(self._db, clock, keep_seconds, now)
                 partly_old = "SELECT id FROM readings WHERE earliest < ? AND corrected IS NULL"
                 for (number,) in self._db.execute(partly_old, (before,)).fetchall():
@@ -175,20 +239,42 @@ class ReadingStore:
                     "(SELECT machine FROM readings UNION SELECT machine FROM stretches WHERE until = ?)",
                     (NO_END,),
                 )
-                self._db.execute("DELETE FROM stretches WHERE until <= (SELECT min(earliest) FROM readings)")
-                self._db.execute("DELETE FROM stretches WHERE machine NOT IN (SELECT name FROM machines)")
+                self._db.execute(_ERASE_UNUSED_STRETCHES, (before,))
             if self._db.total_changes != changes:
                 # The log still holds the old pages.
                 self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
-    def remove(self, machine: str) -> None:
-        """Erase one machine."""
+    def _keep_expiring_faults(self, before: float) -> None:
+        query = "SELECT id, machine, corrected FROM readings WHERE coalesce(corrected, earliest) < ? ORDER BY id"
+        spans_of = cache(self._spans)
+        for number, machine, corrected in self._db.execute(query, (before,)).fetchall():
+            # A row with a corrected time expires as a whole.
+            self._keep_faults(number, spans_of(machine), before if corrected is None else NO_END)
+
+    def _erase_faults(self, before: float) -> None:
+        """Erase the kept readings before a Unix time, and those whose fault a later label has overridden."""
+        spans_of = cache(self._spans)
+        for number, machine in self._db.execute("SELECT id, machine FROM fault_readings").fetchall():
+            (packed,) = self._db.execute("SELECT packed FROM fault_readings WHERE id = ?", (number,)).fetchone()
+            readings = _unpack(packed, before)
+            kept = readings[is_kept(readings["time"], spans_of(machine))]
+            if not len(kept):
+                self._db.execute("DELETE FROM fault_readings WHERE id = ?", (number,))
+            elif kept.nbytes < len(packed):
+                update = "UPDATE fault_readings SET earliest = ?, latest = ?, packed = ? WHERE id = ?"
+                self._db.execute(update, (*_pack(kept), number))
+
+    def remove(self, machine: str) -> bool:
+        """Erase one machine, and return whether anything was stored about it."""
+        changes = self._db.total_changes
         with storage_errors(self._path):
             with transaction(self._db):
+                self._db.execute("DELETE FROM fault_readings WHERE machine = ?", (machine,))
                 self._db.execute("DELETE FROM readings WHERE machine = ?", (machine,))
                 self._db.execute("DELETE FROM stretches WHERE machine = ?", (machine,))
                 self._db.execute("DELETE FROM machines WHERE name = ?", (machine,))
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        return self._db.total_changes != changes
 
     def _shorten(self, number: int, before: float) -> None:
         (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
@@ -206,33 +292,61 @@ def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
         raise DataError(DataProblem.MISSING, f"{path}: {error}. If this lasts, restart the device") from error
 
 
-def list_machines(path: Path) -> list[str]:
-    """Return the names of the machines in a store, which need not exist. Raise `DataError` if it is unreadable."""
+def list_machines(path: Path, *, old_faults: bool = False) -> list[str]:
+    """Return the names of the machines in a store, which need not exist. Raise `DataError` if it is unreadable.
+
+    ``old_faults`` adds the machines of which only labeled faults remain.
+    """
     if not path.exists():
         return []
     with _snapshot(path) as db:
-        return [name for (name,) in db.execute("SELECT name FROM machines ORDER BY name")]
+        query = "SELECT name FROM machines"
+        if old_faults and _has_fault_table(db):
+            query += " UNION SELECT machine FROM fault_readings"
+        return sorted(name for (name,) in db.execute(query))
 
 
-def read_recording(path: Path, machine: str, units: Mapping[str, str]) -> Recording:
-    """Return a machine's readings that have the right unit. Raise `DataError` if the store is unreadable."""
-    alarms_first = "SELECT since, until, label FROM stretches WHERE machine = ? ORDER BY label != ?, id"
+def read_recording(path: Path, machine: str, units: Mapping[str, str], *, old_faults: bool = False) -> Recording:
+    """Return a machine's readings that have the right unit. Raise `DataError` if the store is unreadable.
+
+    ``old_faults`` adds the readings that are kept only because of a labeled fault.
+    """
     with _snapshot(path) as db:
-        stretches = [Stretch(*row) for row in db.execute(alarms_first, (machine, ALARM))]
-        return Recording(_readings(db, machine, units, 0.0), stretches)
+        return Recording(_readings(db, machine, units, 0.0, old_faults=old_faults), _stretches(db, machine))
 
 
-def _readings(db: sqlite3.Connection, machine: str, units: Mapping[str, str], since: float) -> dict[str, Array]:
+def _has_fault_table(db: sqlite3.Connection) -> bool:
+    # A file from an older version lacks the table until a `ReadingStore` opens it.
+    return bool(db.execute("PRAGMA table_info(fault_readings)").fetchall())
+
+
+def _stretches(db: sqlite3.Connection, machine: str) -> list[Stretch]:
+    alarms_first = "SELECT since, until, label FROM stretches WHERE machine = ? ORDER BY label != ?, id"
+    return [Stretch(*row) for row in db.execute(alarms_first, (machine, ALARM))]
+
+
+def _readings(
+    db: sqlite3.Connection, machine: str, units: Mapping[str, str], since: float, *, old_faults: bool = False
+) -> dict[str, Array]:
     query = "SELECT channel, unit, packed FROM readings WHERE machine = ? AND latest >= ? ORDER BY id"
-    return _join(db.execute(query, (machine, since)), units, since)
+    rows: Iterator[tuple[str, str, bytes]] = db.execute(query, (machine, since))
+    if old_faults and _has_fault_table(db):
+        query = "SELECT channel, unit, packed FROM fault_readings WHERE machine = ? ORDER BY id"
+        rows = chain(db.execute(query, (machine,)), rows)
+    return _join(rows, units, since)
 
 
-def _join(rows: sqlite3.Cursor, units: Mapping[str, str], since: float) -> dict[str, Array]:
+def _join(rows: Iterator[tuple[str, str, bytes]], units: Mapping[str, str], since: float) -> dict[str, Array]:
     found = {channel: bytearray() for channel in units}
     for channel, unit, packed in rows:
         if units.get(channel) == unit:
             found[channel] += packed
     return {channel: _unpack(found.pop(channel), since) for channel in units}
+
+
+def _pack(readings: Array) -> tuple[float, float, bytes]:
+    """Return the columns ``earliest``, ``latest`` and ``packed``."""
+    return readings["time"].min(), readings["time"].max(), readings.tobytes()
 
 
 def _unpack(packed: bytes | bytearray, since: float) -> Array:

@@ -27,6 +27,7 @@ from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings import examples
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
@@ -227,6 +228,39 @@ def test_old_readings_and_their_machine_are_erased_from_a_private_file(device: D
     assert list(device.collector.machines) == ["p1"]
     for path in device.path.parent.glob("readings.db*"):
         assert (b"secret-pump" in path.read_bytes(), path.stat().st_mode & 0o077) == (False, 0)
+
+
+def test_a_retired_machines_fault_trains_only_a_classifier_until_it_is_forgotten(device: Device) -> None:
+    device.run(np.concatenate([rows(250), rows(20) * FAULT]), "secret-pump")
+    device.send("out/secret-pump/label", label="worn", since=START + 251, before=START + 271)
+    device.outlast_retention()
+    device.run(rows(10))
+    device.collector.save_if_due(device.now)
+    assert list(device.collector.machines) == ["p1"]
+    assert (device.examples("classifier").y.tolist(), len(device.examples())) == ([1] * 13, 3)
+    device.send("out/secret-pump/label", label="forget")
+    assert not device.collector.skipped
+    for path in device.path.parent.glob("readings.db*"):
+        assert b"secret-pump" not in path.read_bytes()
+
+
+def test_a_fault_trains_even_if_later_rows_fill_the_memory(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(examples, "_MOST_VALUES", 4 * 200)
+    device.run(rows(400))
+    device.send("out/p1/label", label="worn", since=START + 51, before=START + 71)
+    assert device.examples("classifier").y.tolist() == [1] * 13
+
+
+def test_forget_without_a_wildcard_erases_the_only_machine_which_then_starts_anew(device: Device) -> None:
+    sensors = SensorConfig(broker=SENSORS.broker, channels={"flow": ChannelSource(topic="pump")})
+    device.collector = Collector(sensors, device.store, "label", device.now)
+    device.send("pump", flow=1)
+    device.send("label", label="worn", since=START - 1)
+    device.collector.save(device.now)
+    device.send("label", label="forget")
+    device.send("pump", flow=2)
+    device.collector.save(device.now)
+    assert (device.store.recent("", 0)["flow"]["value"].tolist(), device.store.count_labels("")) == ([2], 0)
 
 
 def test_a_full_store_keeps_the_newest_readings_and_those_of_a_quiet_machine(device: Device) -> None:

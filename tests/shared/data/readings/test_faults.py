@@ -1,0 +1,130 @@
+"""Which readings outlast the others, by the rule and in a real store."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.pumps import START
+
+from fleetfed.shared.data.readings.faults import is_kept, kept_spans
+from fleetfed.shared.data.readings.recording import ALARM, READING, Stretch
+from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
+from fleetfed.shared.data.retention import RetentionClock
+
+UNITS = {"flow": ""}
+MOST_BYTES = 300_000
+
+
+class Store(ReadingStore):
+    """Times are seconds after `START`."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, UNITS, most_bytes=MOST_BYTES)
+        self.path = path
+
+    def record(self, since: int, before: int, machine: str = "p") -> None:
+        for first in range(since, before, 500):
+            readings = np.zeros(500, READING)
+            readings["time"] = START + first + np.arange(500)
+            self.write({machine: Changes({"flow": readings})})
+
+    def label(self, since: int, before: int, label: str) -> None:
+        self.write({"p": Changes(stretches=[Stretch(START + since, START + before, label)])})
+
+    def expire(self, before: int, *, keeps_faults: bool = True) -> None:
+        now = START + before + 86_400
+        self.forget(RetentionClock(now, now), 86_400, now, keeps_faults=keeps_faults)
+
+    def times(self, machine: str = "p") -> list[float]:
+        return sorted(read_recording(self.path, machine, UNITS, old_faults=True).readings["flow"]["time"] - START)
+
+    def labels(self) -> list[str]:
+        return [each.label for each in read_recording(self.path, "p", UNITS).stretches]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    with closing(Store(tmp_path / "readings.db")) as made:
+        made.record(0, 4000)
+        made.label(2200, 2300, "valve")
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("labels", "spans"),
+    [
+        ([], []),
+        ([(0, 10, "OK"), (20, 30, ALARM)], []),
+        ([(0, 10, "valve"), (10, 20, "worn")], [(-2000, 0, 20)]),
+        ([(0, 5000, "valve")], [(-5000, 0, 5000)]),
+        ([(0, 90_000, "valve")], [(-20_000, 0, 90_000)]),
+        ([(0, 30, "valve"), (10, 20, "normal")], [(-2000, 0, 10), (-1980, 20, 30)]),
+        ([(0, 30, "normal"), (10, 20, "valve")], [(-1990, 10, 20)]),
+    ],
+)
+def test_a_span_covers_a_fault_that_is_not_overridden_and_a_bounded_time_before_it(labels, spans) -> None:
+    assert kept_spans([Stretch(*each) for each in labels], period=2).tolist() == spans
+
+
+def test_a_time_is_kept_if_one_span_contains_another() -> None:
+    spans = kept_spans([Stretch(0, 10, "valve"), Stretch(20, 5020, "valve")], period=1)
+    assert is_kept(np.array([-4981, -4980, 15, 5020]), spans).tolist() == [False, True, True, False]
+
+
+def test_a_fault_and_the_time_before_it_outlast_other_readings_and_labels(store: Store) -> None:
+    store.label(0, 100, "good")
+    store.label(1000, 2000, "normal")
+    store.label(2500, 2600, ALARM)
+    for before in (1300, 2250, 3100):
+        store.expire(before)
+    assert store.times() == [*range(1200, 2300), *range(3100, 4000)]
+    assert store.labels() == ["valve", "normal"]
+
+
+def test_a_retention_that_is_set_later_erases_old_faults(store: Store) -> None:
+    store.expire(5000)
+    store.expire(5000, keeps_faults=False)
+    assert (store.times(), store.labels(), list_machines(store.path, old_faults=True)) == ([], [], [])
+
+
+@pytest.mark.parametrize(("since", "kept"), [(2200, []), (2250, range(1200, 2250))])
+def test_an_old_fault_is_erased_as_far_as_it_is_declared_normal(store: Store, since: int, kept: range) -> None:
+    store.expire(5000)
+    store.label(since, 2300, "normal")
+    store.expire(5000)
+    assert store.times() == list(kept)
+
+
+def test_a_shorter_period_does_not_shorten_what_is_kept(store: Store) -> None:
+    for store.period in (2, 0.1):
+        store.expire(5000)
+        assert store.times() == list(range(200, 2300))
+
+
+def test_a_full_store_drops_ordinary_readings_before_a_fault(store: Store) -> None:
+    store.record(4000, 40_000)
+    assert [each for each in store.times() if each < 10_000] == list(range(1200, 2300))
+
+
+def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_other_machines(store: Store) -> None:
+    store.record(0, 3000, "quiet")
+    store.label(10_000, 60_000, "worn")
+    store.record(4000, 70_000)
+    assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(64_000, 70_000)}
+    assert len(store.times()) * READING.itemsize < MOST_BYTES
+    assert len(store.times("quiet")) == 3000
+
+
+def test_a_file_without_the_table_of_faults_is_readable_and_gets_it(store: Store) -> None:
+    store.close()
+    with closing(sqlite3.connect(store.path)) as db:
+        db.execute("DROP TABLE fault_readings")
+    assert (len(store.times()), list_machines(store.path, old_faults=True)) == (4000, ["p"])
+    with closing(Store(store.path)) as upgraded:
+        upgraded.expire(5000)
+        assert len(upgraded.times()) == 1100
