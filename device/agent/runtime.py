@@ -212,7 +212,7 @@ class DeviceRuntime:
         self._sensors: SensorProcess | None = None
         if config.data.listens:
             setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
-            self._sensors = SensorProcess(setup, self._queue.put)
+            self._sensors = SensorProcess(setup.with_other_tasks(self._shared.config), self._queue.put)
         self._reporter = Reporter(
             self._status,
             self._telemetry,

@@ -22,10 +22,11 @@ class SharedByTasks:
     Attributes:
         session_thread: Keeps the connection.
         renewal: Renews the certificate.
-        crashes: As given.
+        config, crashes: As given.
     """
 
     def __init__(self, config: DeviceConfig, device: str, crashes: CrashRecord | None = None) -> None:
+        self.config = config
         self.crashes = crashes
         self.session_thread = SessionThread(f"mqtt-{device}")
         self._clocks: list[Callable[[], int]] = []

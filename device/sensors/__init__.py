@@ -2,5 +2,5 @@
 
 The device's `supervisor` runs the `service` in a process of its own, which loads no key and cannot delay a round. The
 `link` delivers messages to the `collector`, whose `buffer`s fill the store. Each period, a `monitor` turns a machine's
-latest window into one of the `messages`.
+latest window into one of the `messages`. `sharing` passes labels on to the device's other tasks.
 """

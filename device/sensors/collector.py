@@ -11,6 +11,7 @@ from fleetfed.device.sensors.buffer import Buffer, Window
 from fleetfed.device.sensors.decoder import Decoder, Reading, decode_label
 from fleetfed.device.sensors.earlier_days import EarlierDays
 from fleetfed.device.sensors.monitor import Monitor
+from fleetfed.device.sensors.sharing import LabelRelay
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, SkippedError, machine_of
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
@@ -61,6 +62,7 @@ class Collector:
         store: the open store.
         label_topic: the topic of labels, with the wildcard if the channels have one.
         now: the time.
+        relay: exchanges labels with the device's other tasks, or None.
 
     Attributes:
         machines: the machines by name.
@@ -71,7 +73,10 @@ class Collector:
         StorageError: the store is unreadable or corrupt. A failed write is only counted.
     """
 
-    def __init__(self, config: SensorConfig, store: ReadingStore, label_topic: str, now: float) -> None:
+    def __init__(
+        self, config: SensorConfig, store: ReadingStore, label_topic: str, now: float, relay: LabelRelay | None = None
+    ) -> None:
+        self._relay = relay
         self._config, self._store, self._label_topic = config, store, label_topic
         self._decoder = Decoder(config)
         self.skipped = self._decoder.skipped
@@ -110,7 +115,7 @@ class Collector:
         try:
             labeled = machine_of(self._label_topic, message.topic)
             if labeled is not None:
-                self._add_label(labeled, decode_label(message, now))
+                self._on_label(labeled, decode_label(message, now), now)
         except SkippedError as error:
             self.skipped[LABELS, error.cause] += 1
         for reading in self._decoder.readings(message, now):
@@ -129,6 +134,24 @@ class Collector:
         machine = self.machines[reading.machine]
         self._unsaved += machine.buffers[reading.channel].add(reading.time, reading.value, now)
         machine.days.on_reading(reading.time)
+
+    def _on_label(self, name: str, label: Stretch | None, now: float) -> None:
+        # The labels that are waiting are older, so this one must override them.
+        self._take_relayed(now)
+        if self._relay is not None and not self._relay.send(name, label):
+            self.skipped[LABELS, Cause.NOT_STORED] += 1
+        self._add_label(name, label)
+
+    def _take_relayed(self, now: float) -> None:
+        if self._relay is None:
+            return
+        for name, label in self._relay.receive():
+            try:
+                self._add_label(name, label)
+            except SkippedError as error:
+                self.skipped[LABELS, error.cause] += 1
+            else:
+                self.save(now)
 
     def _add_label(self, name: str, label: Stretch | None) -> None:
         if label is None:
@@ -156,7 +179,8 @@ class Collector:
         self.has_news = True
 
     def save_if_due(self, now: float) -> None:
-        """Write after a pause, and erase old readings every hour."""
+        """Take the other tasks' labels, write after a pause, and erase old readings every hour."""
+        self._take_relayed(now)
         self._forget_if_due(now)
         pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
         if self._unsaved and abs(now - self._saved_at) >= pause:

@@ -30,6 +30,7 @@ from fleetfed.device.sensors.buffer import Window
 from fleetfed.device.sensors.collector import Collector
 from fleetfed.device.sensors.link import SensorLink
 from fleetfed.device.sensors.messages import ResultState, SensorResult, SensorStatus, iso_time
+from fleetfed.device.sensors.sharing import LabelRelay, inherit_readings
 from fleetfed.device.sensors.supervisor import SensorHealth, Setup
 from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
 from fleetfed.device.serving.loaded_model import LoadedModel
@@ -80,7 +81,8 @@ class SensorService:
         assert config.broker is not None
         self._topics, self._release, self._on_news = setup.topics, setup.release, on_news
         label_topic = setup.topics.label("+" if config.has_wildcard else "")
-        self._collector = Collector(config, store, label_topic, time.time())
+        relay = LabelRelay(setup.store, setup.same_machines, setup.abandoned)
+        self._collector = Collector(config, store, label_topic, time.time(), relay)
         offline = messages.encode(SensorStatus(online=False))
         self._link = SensorLink(
             config.broker,
@@ -268,6 +270,7 @@ def main() -> int:
 
     units = {name: source.unit for name, source in setup.sensors.channels.items()}
     try:
+        inherit_readings(setup.store, setup.same_readings)
         with closing(ReadingStore(setup.store, units, most_bytes=setup.most_bytes)) as store:
             service = SensorService(setup, store, lambda: os.write(1, b"\n"), _send_health)
             service.training = pickle.load(pipe)  # noqa: S301 - from the device

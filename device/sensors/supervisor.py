@@ -13,9 +13,9 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 from fleetfed.device.sensors.messages import SensorTopics
 from fleetfed.shared.data.config import DataConfig
@@ -23,6 +23,9 @@ from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.series import Series
 from fleetfed.shared.system import logs
+
+if TYPE_CHECKING:
+    from fleetfed.device.config import DeviceConfig
 
 _log = logging.getLogger(__name__)
 
@@ -47,6 +50,9 @@ class Setup:
         store, most_bytes: the file for readings, and its largest size.
         release: the directory of the released model.
         configure_logging: makes the process log like the device.
+        same_machines: the stores of the device's other tasks that watch the same machines.
+        same_readings: those among them that have the same broker and channels.
+        abandoned: the stores of the tasks that the device has left.
     """
 
     sensors: SensorConfig
@@ -56,6 +62,9 @@ class Setup:
     most_bytes: int
     release: Path
     configure_logging: Callable[[], None]
+    same_machines: tuple[Path, ...] = ()
+    same_readings: tuple[Path, ...] = ()
+    abandoned: tuple[Path, ...] = ()
 
     @classmethod
     def of(cls, data: DataConfig, state: Path, *, device: str, task: str) -> Setup:
@@ -71,6 +80,21 @@ class Setup:
             most_bytes=data.readings_bytes,
             release=state / "release",
             configure_logging=logs.current_configuration(),
+        )
+
+    def with_other_tasks(self, device: DeviceConfig) -> Setup:
+        """Return this setup with the stores of the device's other tasks."""
+        others = {}
+        for task in device.joined().values():
+            if task.data.sensors and task.data.readings and task.data.readings != self.store:
+                others[task.data.readings] = task.data.sensors
+        sources = (self.sensors.broker, self.sensors.channels)
+        existing = {*device.state.glob(self.store.name), *device.state.glob(f"tasks/*/{self.store.name}")}
+        return replace(
+            self,
+            same_machines=tuple(store for store, each in others.items() if each.has_same_machines(self.sensors)),
+            same_readings=tuple(store for store, each in others.items() if (each.broker, each.channels) == sources),
+            abandoned=tuple(existing - {self.store, *others}),
         )
 
 

@@ -138,6 +138,13 @@ class SensorConfig:
         """Whether labeled faults outlast `keep_seconds`. An owner's own retention applies to everything."""
         return self.keep_days is None
 
+    def has_same_machines(self, other: SensorConfig) -> bool:
+        """Return whether a name means the same machine in both. Machines without a name must have a common source."""
+        if self.has_wildcard or other.has_wildcard:
+            return self.has_wildcard and other.has_wildcard
+        sources = [(each.topic, each.where) for each in self.channels.values()]
+        return any((each.topic, each.where) in sources for each in other.channels.values())
+
     def find_mismatch(self, units: Mapping[str, str]) -> str:
         """Return why these settings cannot supply a model's channels in these units, or an empty string."""
         for name, unit in units.items():

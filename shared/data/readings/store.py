@@ -292,6 +292,28 @@ def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
         raise DataError(DataProblem.MISSING, f"{path}: {error}. If this lasts, restart the device") from error
 
 
+def copy_store(source: Path, target: Path) -> None:
+    """Copy a store that may be in use, without the state of its results. An empty one is not copied.
+
+    Raises:
+        DataError, OSError: the copy has failed, and the target is unchanged.
+    """
+    partial = Path(f"{target}-copy")
+    try:
+        with _snapshot(source) as db:
+            if not db.execute("SELECT name FROM sqlite_master").fetchall():
+                return
+            partial.touch(0o600)
+            with closing(sqlite3.connect(partial, isolation_level=None)) as copy:
+                db.backup(copy)
+                copy.execute("PRAGMA secure_delete = ON")
+                copy.execute("UPDATE machines SET state = x''")
+                copy.execute("DELETE FROM stretches WHERE until = ?", (NO_END,))
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
 def list_machines(path: Path, *, old_faults: bool = False) -> list[str]:
     """Return the names of the machines in a store, which need not exist. Raise `DataError` if it is unreadable.
 
