@@ -1,11 +1,11 @@
-"""`fleetfed backtest`: show which alarms a detector would have raised on old logs."""
+"""`fleetfed backtest`: show which alarms, classes or forecasts a model would have given on old logs."""
 
 from __future__ import annotations
 
 import itertools
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -22,7 +22,9 @@ from fleetfed.shared.system import extras
 from fleetfed.shared.system.console import printable
 
 if TYPE_CHECKING:
-    from fleetfed.sdk.backtest.figures import Alarm, Figures
+    from fleetfed.sdk.backtest.alarms import Alarm
+    from fleetfed.sdk.backtest.replay import Backtest
+    from fleetfed.sdk.backtest.summary import Summary
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
 _DESCRIPTION: Final = "detector.toml"
@@ -45,10 +47,11 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
         "fleetfed backtest export.csv",
         "fleetfed backtest export.csv --channel flow --channel current --learn 10min",
         "fleetfed backtest export.csv --margin 2 --out quieter",
+        "fleetfed backtest logs --model classifier.toml",
     )
 )
 @click.argument("logs", metavar="LOG...", nargs=-1, required=True, type=click.Path(path_type=Path, exists=True))
-@click.option("--model", type=_FILE, help="Description of the channels.  [default: write one from the logs]")
+@click.option("--model", type=_FILE, help="Description of the model.  [default: write a detector from the logs]")
 @click.option("--settings", type=_FILE, help="A device's settings, whose [data] table says how to read the logs.")
 @click.option(
     "--out",
@@ -59,7 +62,7 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
     "--learn",
     metavar="DURATION",
     callback=_seconds,
-    help="First part, which counts as normal, such as 14d.  [default: a week, or a third of a shorter log]",
+    help="First part, which only trains, such as 14d.  [default: a week, or a third of a shorter log]",
 )
 @click.option(
     "--renew",
@@ -81,12 +84,13 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
 @click.option("--time-column", help="Column with the time.")
 @click.option("--time-format", help="Format of that time, such as '%d/%m/%Y %H:%M'.")
 @click.option("--machine-column", help="Column that names the machine.")
-@click.option("--label-column", help="Column that marks faults, or none. Values such as normal, ok, 0 and no do not.")
+@click.option("--label-column", help="Column with the faults or classes, or none. Normal, ok, 0 and no are healthy.")
 @click.option(
     "--files",
     type=click.Choice(["machines", "parts"]),
     help="Whether each file is a machine, or all are parts of one.  [default: their directories and times decide]",
 )
+@click.option("--fleet-only", is_flag=True, help="Do not compare with each machine alone, which takes as long again.")
 @click.option("--seed", type=click.IntRange(1), default=1, show_default=True, help="Random seed.")
 @output.json_option
 def backtest(
@@ -97,26 +101,29 @@ def backtest(
     learn: float,
     renew: float,
     margin: float | None,
+    fleet_only: bool,
     seed: int,
     as_json: bool,
     **hints: Any,
 ) -> None:
-    """Show which alarms a detector would have raised on old logs.
+    """Show which alarms, classes or forecasts a model would have given on old logs.
 
     Each LOG is a CSV or JSON Lines export, or a directory of them. The command prints what it assumes about them. The
-    detector learns on the first part, and the rest is replayed through a device's own calibration and alarm logic.
-    Several machines train as a fleet.
+    model learns on the first part, and the rest is replayed through a device's own calibration and alarm logic.
+    Several machines train as a fleet, which is compared with each machine alone and with a trivial baseline.
 
-    The results are a description for `fleetfed init --model`, a table of the alarms, and a page with plots.
+    The results are a description for `fleetfed init --model`, a CSV table, and a page with plots.
     """
     extras.require("demo", "matplotlib", purpose="a backtest")
-    from fleetfed.sdk.backtest import exports, figures, replay, report
+    from fleetfed.sdk.backtest import exports, replay, report
     from fleetfed.sdk.models import as_run
 
     directory = _new_directory(out)
     data, configured_margin = _read_settings(settings) if settings else (None, ANOMALY_MARGIN)
     start = as_run(model, seed=seed) if model else None
     series = replay.series_of(start.card) if start else None
+    if margin and start and not start.card.is_detector:
+        raise ConfigError(f"--margin is only for a detector, but {model} describes another model. Omit it")
     given = exports.Hints(learn=learn, **{name: value for name, value in hints.items() if value})
     with _progress("Reading", is_shown=not as_json) as progress:
         read = exports.read_exports(logs, given, series=series, config=data, progress=progress)
@@ -126,38 +133,54 @@ def backtest(
     files = _write(directory, {_DESCRIPTION: read.description, "settings.toml": read.settings})
     start = start or as_run(directory / _DESCRIPTION, seed=seed)
     margin = margin or configured_margin
-    options = replay.Options(learn=learn, renew=renew, margin=margin, data=data or DataConfig(), seed=seed)
+    options = replay.Options(
+        learn=learn, renew=renew, margin=margin, data=data or DataConfig(), seed=seed, alone=not fleet_only
+    )
     with _progress("Replaying", is_shown=not as_json) as progress:
         result = replay.replay(start, read.machines, options, progress)
 
-    counted = {kind: figures.summarize(result, kind) for kind in result.results}
-    result.warnings.extend(report.advice(counted[replay.DETECTOR]))
-    alarms = figures.list_alarms(result, replay.DETECTOR)
-    assumptions = [*read.assumptions, *result.notes]
-    page = report.page(result, counted, alarms, assumptions)
-    files += _write(directory, {"alarms.csv": report.alarm_table(alarms), "report.html": page})
+    summary, alarms = _judge(result)
+    assumptions = [*read.assumptions, *result.times.describe()]
+    warnings = result.warnings + summary.warnings
+    if start.card.is_detector:
+        files += _write(directory, {"alarms.csv": report.alarm_table(alarms)})
+    else:
+        files += _write(directory, {"results.csv": report.result_table(result)})
+    files += _write(directory, {"report.html": report.page(result, summary, alarms, assumptions)})
     if as_json:
         output.print_json(
             {
                 "assumptions": assumptions,
-                "warnings": result.warnings,
-                "figures": {kind: asdict(each) for kind, each in counted.items()},
+                "warnings": warnings,
+                "figures": {kind: asdict(each) for kind, each in summary.figures.items()},
                 "alarms": list(map(report.alarm_record, alarms)),
                 "files": files,
             }
         )
         return
-    _say(*result.notes, *(f"Warning: {each}" for each in result.warnings), "")
-    _show(counted, alarms)
+    _say(*result.times.describe(), *(f"Warning: {each}" for each in warnings))
+    _show(summary, alarms)
     _say("", f"Wrote {', '.join(files)}.")
 
 
-def _show(counted: dict[str, Figures], alarms: list[Alarm]) -> None:
-    from fleetfed.sdk.backtest import replay, report
+def _judge(result: Backtest) -> tuple[Summary, list[Alarm]]:
+    """Return the summary, and a detector's alarms."""
+    from fleetfed.sdk.backtest import alarms, classes, forecasts, replay
 
-    output.table(("", *(f"{kind}>" for kind in counted)), report.summary_rows(counted))
-    if not counted[replay.DETECTOR].faults:
-        _say(report.NO_LABELS)
+    if result.run.card.is_detector:
+        return alarms.summarize(result), alarms.list_alarms(result, replay.FLEET)
+    if result.run.card.classes:
+        return classes.summarize(result), []
+    return forecasts.summarize(result), []
+
+
+def _show(summary: Summary, alarms: list[Alarm]) -> None:
+    from fleetfed.sdk.backtest import report
+
+    for table in summary.tables:
+        _say("")
+        output.table(("", *(f"{each}>" for each in table.columns)), table.rows, title=table.title)
+    _say(*summary.remarks)
     if alarms:
         _say("")
         rows = map(report.alarm_row, report.strongest(alarms))
@@ -179,7 +202,7 @@ def _new_directory(given: Path | None) -> Path:
     return given
 
 
-def _write(directory: Path, texts: dict[str, str]) -> list[str]:
+def _write(directory: Path, texts: Mapping[str, str | Iterable[str]]) -> list[str]:
     """Write each text that is not empty to a new file, and return the paths."""
     written = []
     for name, text in texts.items():
@@ -188,7 +211,7 @@ def _write(directory: Path, texts: dict[str, str]) -> list[str]:
         try:
             directory.mkdir(parents=True, exist_ok=True)
             with (directory / name).open("x", encoding="utf-8", newline="") as file:
-                file.write(text)
+                file.writelines([text] if isinstance(text, str) else text)
         except OSError as error:
             raise ConfigError(f"cannot write {directory / name}: {error.strerror}. Choose a different --out") from error
         written.append(str(directory / name))

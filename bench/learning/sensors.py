@@ -1,8 +1,9 @@
-"""The built-in detector and forecaster on real sensors, with default settings, beside each machine alone and no model.
+"""The built-in models on real sensors, with default settings, beside each machine alone and simple baselines.
 
 DIRECTORY has ``solar.npz`` (a solar heating plant, Strittmatter 2018), ``skab.npz`` (34 runs of a pump rig, Katser and
-Kozitsin 2020) and ``rooms.npz`` (six rooms, Fraunhofer IBP 2018). They become CSV files, which `fleetfed backtest`
-replays. Figures that begin with "raw" judge each score before the alarm's delays.
+Kozitsin 2020), ``rooms.npz`` (six rooms, Fraunhofer IBP 2018), ``homes.npz`` (CityLearn 2022), ``air.npz`` (Zhang et
+al. 2017) and ``hmp.npz`` (wrist sensors, Bruno et al. 2013). They become CSV files, which `fleetfed backtest` replays.
+Figures that begin with "raw" judge each score before the alarm's delays.
 
     python -m bench.learning.sensors DIRECTORY
     python -m bench.learning.sensors DIRECTORY --parts skab --seeds 1 --fleet-only
@@ -17,28 +18,28 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
-from sklearn.metrics import f1_score, roc_auc_score
+from sklearn.metrics import balanced_accuracy_score, f1_score, roc_auc_score
 
-import fleetfed
-from bench.support import sensor_logs
-from bench.support.sensor_logs import HOUR, Logs
+from bench.support import sensor_controls, sensor_logs
+from bench.support.sensor_logs import DAY, HOUR, Logs
+from fleetfed.sdk.backtest import classes, forecasts
+from fleetfed.sdk.backtest.alarms import count_alarms, during_faults, faults_of
 from fleetfed.sdk.backtest.exports import Hints, read_exports
-from fleetfed.sdk.backtest.figures import during_faults, faults_of, summarize
-from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine
-from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, FIRST_ROUNDS, Backtest, Options, replay
+from fleetfed.sdk.backtest.playback import is_answered
+from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay, series_of
 from fleetfed.sdk.backtest.timeline import WEEK
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.recording import Recording
 
 Scores = dict[str, float]
-FORECAST_LIMIT: Final = 1.15
+Columns = dict[str, Scores]
+OVER_BEST: Final = "over the best baseline"
 MEMORY_LIMIT: Final = 1000
 
 
@@ -66,8 +67,6 @@ DETECTORS: Final = {
     "skab": Part(
         "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",
         sensor_logs.skab,
-        # One run's fault begins so early that it cannot train alone.
-        has_alone=False,
         least={"raw AUC": 0.82, "raw F1": 0.75},
         most={"raw unlabeled rows": 0.15},
     ),
@@ -90,6 +89,43 @@ DETECTORS: Final = {
         least={"faults' time in alarm": 0.75},
     ),
 }
+CLASSIFIERS: Final = {
+    "valves": Part(
+        "Three pumps have had a valve fault, and seven others get it",
+        sensor_logs.valves,
+        least={"named": 0.8},
+        most={"false": 0.1},
+    ),
+    "valves-one": Part("The same if only one pump has had it", partial(sensor_logs.valves, taught=1)),
+    "valves-unlabeled": Part("The same if the seven have no label at all", partial(sensor_logs.valves, labeled=3)),
+    "valves-other": Part("The same on ten other runs", partial(sensor_logs.valves, runs=sensor_logs.OTHER_VALVE_RUNS)),
+    "wearers": Part("14 activities of wearers", sensor_logs.wearers, least={"accuracy": 0.43, "mean recall": 0.32}),
+}
+RENEWALS: Final = {
+    f"year-{channel}-{offset}": Part(
+        f"A year of air stations without labels, whose {channel} is {offset} too high for six weeks in summer",
+        partial(sensor_logs.stations_for_a_year, channel=channel, offset=offset, days=42),
+        has_alone=False,
+    )
+    for channel, offset in (("no2", 200), ("temperature", 20), ("temperature", 10))
+}
+FORECASTERS: Final = {
+    # The baselines train once, so the forecaster gets no renewals either.
+    name: Part(title, write, renew=0, most={OVER_BEST: 1.03})
+    for name, title, write in (
+        ("homes-6", "17 homes, six hours ahead", partial(sensor_logs.hourly, name="homes", horizon=6)),
+        ("homes-24", "17 homes, a day ahead", partial(sensor_logs.hourly, name="homes", horizon=24)),
+        ("air", "12 air stations, an hour ahead", partial(sensor_logs.hourly, name="air", horizon=1)),
+        ("rooms", "Six rooms, an hour ahead", partial(sensor_logs.rooms, horizon=6)),
+    )
+} | {
+    f"new-{name}": Part(
+        f"The next week of five machines ({name}) that are three days old, in an older fleet, six hours ahead",
+        partial(sensor_logs.hourly, name=name, horizon=6, new=5),
+        renew=0,
+    )
+    for name in sensor_logs.HOURLY
+}
 
 
 def read(logs: Logs) -> dict[str, Recording]:
@@ -97,7 +133,7 @@ def read(logs: Logs) -> dict[str, Recording]:
 
 
 def score_alarms(backtest: Backtest, kind: str) -> Scores:
-    found = summarize(backtest, kind)
+    found = count_alarms(backtest, kind)
     scores = {
         "alarms": found.alarms,
         "false alarms": found.false_alarms,
@@ -155,45 +191,82 @@ def show(columns: dict[str, list[Scores]], least: Scores, most: Scores) -> bool:
     return is_met
 
 
-def compare_detectors(part: Part, logs: Logs, seeds: list[int], *, fleet_only: bool) -> bool:
+def score_detectors(backtest: Backtest) -> Columns:
+    return {kind: score_alarms(backtest, kind) for kind in backtest.results}
+
+
+def as_arrays(backtest: Backtest) -> list[tuple[Any, Any, int]]:
+    """Return each machine's rows, their labels, and how many of them have trained."""
+    machines = []
+    for name, log in backtest.logs.items():
+        rows = np.arange(log.rows[0], log.rows[-1] + 1)
+        times, labels = rows * log.series.period, np.full(len(rows), "", "U20")
+        for stretch in log.recording.stretches:
+            labels[slice(*np.searchsorted(times, stretch[:2]))] = stretch.label
+        split = np.searchsorted(times, backtest.times.starts[name] + backtest.times.releases[0])
+        machines.append((log.grid.values(rows), labels, int(split)))
+    return machines
+
+
+def score_classifiers(backtest: Backtest) -> Columns:
+    has_fault, columns = backtest.run.card.names_faults, {}
+    for kind, found in classes.summarize(backtest).figures.items():
+        columns[kind] = {"accuracy": found.accuracy, "mean recall": found.mean_recall, "no answer": found.unanswered}
+        if has_fault:
+            columns[kind] |= {"named": found.named["valve"], "false": found.false["valve"]}
+    truth, answer = sensor_controls.forest(as_arrays(backtest), standardize=has_fault)
+    forest = {
+        "accuracy": np.mean(truth == answer),
+        "mean recall": balanced_accuracy_score(truth, answer),
+        "no answer": 0,
+    }
+    if has_fault:
+        is_named = answer == "valve"
+        forest |= {"named": is_named[truth == "valve"].mean(), "false": is_named[truth != "valve"].mean()}
+    return columns | {"a forest on all data": forest}
+
+
+def score_renewals(backtest: Backtest) -> Columns:
+    """Return how often the machines without labels name the fault, in each part of the year."""
+    names = sorted(backtest.logs)[sensor_logs.TEACHERS :]
+    results = np.concatenate([backtest.results[FLEET][name] for name in names])
+    results = results[is_answered(results)]
+    days = (results["time"] - backtest.times.starts[names[0]]) / DAY - sensor_logs.FAULT_DAY
+    parts = {
+        "false, winter to summer": (-365, 0),
+        "named, first week": (1.25, 7),
+        "named, sixth week": (35, 42),
+        "false, summer to winter": (43.25, 365),
+    }
+    return {FLEET: {key: results["label"][(days >= a) & (days < b)].mean() for key, (a, b) in parts.items()}}
+
+
+def score_forecasters(backtest: Backtest) -> Columns:
+    """Return each channel's error over that of the last value."""
+    series, figures = series_of(backtest.run.card), forecasts.summarize(backtest).figures
+    trivial = np.array(list(figures[forecasts.LAST_VALUE].errors.values()))
+    ratios = {kind: np.array(list(figures[kind].errors.values())) / trivial for kind in backtest.results}
+    day = round(DAY / series.period)
+    errors = [sensor_controls.forecast_errors(x, split, series.horizon, day) for x, _, split in as_arrays(backtest)]
+    for kind in ("usual day", "ridge"):
+        ratios[kind] = sum(each[kind] for each in errors) / sum(each["last value"] for each in errors)
+    best = min(1, ratios["usual day"].mean(), ratios["ridge"].mean())
+    return {
+        kind: dict(zip(series.names, each, strict=True)) | {"mean": each.mean(), OVER_BEST: each.mean() / best}
+        for kind, each in ratios.items()
+    }
+
+
+def compare(part: Part, logs: Logs, score: Callable[[Backtest], Columns], seeds: list[int], *, alone: bool) -> bool:
     print(f"\n{part.title}")
     machines = read(logs)
-    columns: dict[str, list[Scores]] = {"fleet": []}
+    columns: dict[str, list[Scores]] = {}
     for seed in seeds:
-        start = as_run(logs.description, seed=seed)
         # Z-scores do not depend on the seed.
-        options = Options(learn=logs.learn, renew=part.renew, seed=seed, baseline=BASELINE not in columns)
-        fleet = replay(start, machines, options)
-        columns["fleet"].append(score_alarms(fleet, DETECTOR))
-        if options.baseline:
-            columns[BASELINE] = [score_alarms(fleet, BASELINE)]
-        if len(machines) > 1 and part.has_alone and not fleet_only:
-            alone = {}
-            for name, recording in machines.items():
-                alone.update(replay(start, {name: recording}, replace(options, baseline=False)).results[DETECTOR])
-            columns.setdefault("alone", []).append(score_alarms(replace(fleet, results={DETECTOR: alone}), DETECTOR))
+        options = Options(learn=logs.learn, renew=part.renew, seed=seed, baseline=not columns, alone=alone)
+        for kind, scores in score(replay(as_run(logs.description, seed=seed), machines, options)).items():
+            columns.setdefault(kind, []).append(scores)
     return show(columns, part.least, part.most)
-
-
-def compare_forecasts(logs: Logs, seeds: list[int]) -> bool:
-    print("\nSix rooms, an hour ahead: the error over that of the last value")
-    card = as_run(logs.description).card
-    assert card.series is not None
-    earlier, later = [], []
-    for name, recording in read(logs).items():
-        log = MachineLog(name, recording, card.series)
-        split = log.span[0] + logs.learn
-        examples = ReplayedMachine(log, card, DataConfig(), 1, split).examples(split)
-        earlier.append((examples.x, examples.y))
-        spans = log.grid.windows(log.rows_between(split, log.span[1]), card.input_shape[0] + card.series.horizon)
-        later.append(spans[np.isfinite(spans).all((1, 2))])
-    spans = np.concatenate(later)
-    x, truth, rows = spans[:, : card.input_shape[0]], spans[:, -1], []
-    for seed in seeds:
-        run = fleetfed.simulate(logs.description, earlier, FIRST_ROUNDS, seed=seed, progress=False)
-        ratios = abs(run.predict(x) - truth).mean(0) / abs(x[:, -1] - truth).mean(0)
-        rows.append(dict(zip(card.series.names, ratios, strict=True)))
-    return show({"fleet": rows}, {}, dict.fromkeys(card.series.names, FORECAST_LIMIT))
 
 
 def measure_command(logs: Logs) -> bool:
@@ -209,7 +282,14 @@ def measure_command(logs: Logs) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
-    parts = ["cost", *DETECTORS, "forecast"]
+    kinds = (
+        (DETECTORS, score_detectors),
+        (CLASSIFIERS, score_classifiers),
+        (RENEWALS, score_renewals),
+        (FORECASTERS, score_forecasters),
+    )
+    known = {name: (part, score) for parts, score in kinds for name, part in parts.items()}
+    parts = ["cost", *known]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--fleet-only", action="store_true")
@@ -219,13 +299,12 @@ def main() -> int:
     for name in options.parts:
         with tempfile.TemporaryDirectory() as directory:
             places = options.directory, Path(directory)
-            if name == "forecast":
-                met.append(compare_forecasts(sensor_logs.rooms(*places, horizon=6), options.seeds))
-            elif name == "cost":
+            if name == "cost":
                 met.append(measure_command(sensor_logs.solar(*places, has_faults=False)))
             else:
-                part = DETECTORS[name]
-                met.append(compare_detectors(part, part.write(*places), options.seeds, fleet_only=options.fleet_only))
+                part, score = known[name]
+                alone = part.has_alone and not options.fleet_only
+                met.append(compare(part, part.write(*places), score, options.seeds, alone=alone))
     print("\nAll limits are met." if all(met) else "\nA limit is missed.")
     return 0 if all(met) else 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +29,17 @@ SOLAR: Final = {
     "heating": (0, 110),
     "pump": (0, 100),
 }
+HOURLY: Final = {
+    "homes": (0, {"load": (0, 20), "solar": (0, 1500)}),
+    "air": (91, {"pm25": (0, 1000), "no2": (0, 500), "o3": (0, 1000), "temperature": (-30, 50)}),
+}
+"""The first day that is used, and the channels."""
+VALVE_RUNS: Final = (0, 5, 10, 1, 3, 7, 9, 12, 14, 17)
+OTHER_VALVE_RUNS: Final = (2, 8, 13, 4, 6, 11, 15, 16, 18, 19)
+"""The runs that had no part in the choice of the classifier."""
+TEACHERS: Final = 3
+FAULT_DAY: Final = 180
+_SPLIT: Final = 1_600_000_000
 
 
 @dataclass(frozen=True)
@@ -45,11 +57,14 @@ def _describe(directory: Path, head: str, ranges: dict[str, tuple[int, int]], mo
     return directory / "model.toml"
 
 
-def _write_wide(path: Path, times: Any, columns: dict[str, Any], is_fault: Any) -> Path:
+def _write_wide(path: Path, times: Any, columns: dict[str, Any], labels: Any) -> Path:
+    """Write a table. ``labels`` has a text for each row, or whether it is a fault."""
+    if labels.dtype == bool:
+        labels = np.where(labels, "fault", "")
     with path.open("w") as file:
         print("time", *columns, "label", sep=",", file=file)
-        for time, row, fault in zip(times.tolist(), np.stack([*columns.values()], 1).tolist(), is_fault, strict=True):
-            print(time, *(f"{each:.7g}" for each in row), "fault" if fault else "", sep=",", file=file)
+        for time, row, label in zip(times.tolist(), np.stack([*columns.values()], 1).tolist(), labels, strict=True):
+            print(time, *("" if math.isnan(each) else f"{each:.7g}" for each in row), label, sep=",", file=file)
     return path
 
 
@@ -67,7 +82,7 @@ def skab(source: Path, directory: Path, *, every: int = 1, as_recorded: bool = T
             times = recorded[0] + np.arange(len(recorded))
             is_fault[:400] = False
         files.append(
-            _write_wide(directory / f"run-{number}.csv", times, dict(zip(PUMP, values.T, strict=True)), is_fault)
+            _write_wide(directory / f"run-{number}.csv", times, dict(zip(PUMP, values.T, strict=True)), is_fault > 0)
         )
         lengths.append(times[400] - times[0])
     return Logs(files, _describe(directory, 'model = "detector"\nperiod = 1', PUMP), float(np.median(lengths)))
@@ -118,3 +133,93 @@ def rooms(source: Path, directory: Path, *, cold: tuple[int, ...] = (), days: in
         files[-1].write_text("entity,state,time,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
     head = f'model = "forecaster"\nhorizon = {horizon}' if horizon else 'model = "detector"'
     return Logs(files, _describe(directory, f"{head}\nperiod = 600", ROOM, f", max_gap = {3 * HOUR}"), 14 * DAY)
+
+
+def hourly(source: Path, directory: Path, *, name: str, horizon: int, new: int = 0) -> Logs:
+    """Return homes or air stations that train for four weeks, and are scored on eight.
+
+    With ``new``, that many have only three days of history. Only they are scored, and only for a week.
+    """
+    data, (first_day, ranges), files = np.load(source / f"{name}.npz"), HOURLY[name], []
+    for number, values in enumerate(data["values"]):
+        since, before = 0, 84
+        if new:
+            since, before = (25, 35) if number < new else (0, 28)
+        rows = np.arange(24 * (first_day + since), 24 * (first_day + before))
+        columns = dict(zip(ranges, values[rows].T, strict=True))
+        times = data["start"] + HOUR * rows
+        files.append(_write_wide(directory / f"{name}-{number}.csv", times, columns, np.full(len(rows), "")))
+    head = f'model = "forecaster"\nperiod = {HOUR}\nhorizon = {horizon}'
+    return Logs(files, _describe(directory, head, ranges), 28 * DAY)
+
+
+def valves(
+    source: Path, directory: Path, *, taught: int = 3, runs: tuple[int, ...] = VALVE_RUNS, labeled: int = 10
+) -> Logs:
+    """Return ten pumps. The first ``taught`` have had a valve fault, and the others get it after 400 rows or more.
+
+    Only the first ``labeled`` have labels before the training. The minute after a repair has no label.
+    """
+    data, files, splits = np.load(source / "skab.npz"), [], []
+    values, faults = (np.split(data[name], np.cumsum(data["lengths"])[:-1]) for name in ("values", "anomaly"))
+    for number, run in enumerate(np.flatnonzero(np.char.find(data["runs"], "valve") >= 0)[list(runs)]):
+        first, last = np.flatnonzero(faults[run])[[0, -1]]
+        split, end = (last, last) if number < taught else (400, len(values[run]))
+        labels = np.full(end, "normal")
+        labels[first:last] = "valve"
+        labels[last : last + 60] = ""
+        if number >= labeled:
+            labels[:split] = ""
+        columns = dict(zip(PUMP, values[run][:end].T, strict=True))
+        files.append(_write_wide(directory / f"pump-{number}.csv", _SPLIT - split + np.arange(end), columns, labels))
+        splits.append(split)
+    head = 'model = "classifier"\nperiod = 1\nclasses = ["normal", "valve"]'
+    return Logs(files, _describe(directory, head, PUMP), float(max(splits)))
+
+
+def wearers(source: Path, directory: Path) -> Logs:
+    """Return wrist sensors. Every third recording of a wearer's activity comes after the training."""
+    data, files, splits = dict(np.load(source / "hmp.npz")), [], []
+    recordings = np.split(data["samples"] / 21 - 1.5, np.cumsum(data["lengths"])[:-1])
+    pause = np.full((32, 3), np.nan)
+    for wearer in np.unique(data["volunteer"]):
+        earlier: list[tuple[Any, str]] = []
+        later: list[tuple[Any, str]] = []
+        for activity, name in enumerate(data["activities"]):
+            own = np.flatnonzero((data["volunteer"] == wearer) & (data["activity"] == activity))
+            for number, index in enumerate(own):
+                # A recording's last row ends its label.
+                part = [(recordings[index][:-1], name), (recordings[index][-1:], ""), (pause, "")]
+                (later if number % 3 == 1 else earlier).extend(part)
+        if later:
+            values = np.concatenate([rows for rows, _ in earlier + later])
+            labels = np.concatenate([np.full(len(rows), name) for rows, name in earlier + later])
+            splits.append(sum(len(rows) for rows, _ in earlier))
+            times = _SPLIT + (np.arange(len(values)) - splits[-1]) / 32
+            columns = dict(zip("xyz", values.T, strict=True))
+            files.append(_write_wide(directory / f"wearer-{wearer}.csv", times, columns, labels))
+    head = f'model = "classifier"\nperiod = {1 / 32}\nclasses = {data["activities"].tolist()}'
+    return Logs(files, _describe(directory, head, dict.fromkeys("xyz", (-2, 2))), max(splits) / 32)
+
+
+def stations_for_a_year(source: Path, directory: Path, *, channel: str, offset: float, days: int) -> Logs:
+    """Return a year of six air stations, whose only fault is an offset in one channel.
+
+    The first `TEACHERS` have it for three days in January, and label that month. The others label nothing, and have
+    it for ``days`` from `FAULT_DAY` on.
+    """
+    data, files = np.load(source / "air.npz"), []
+    ranges = HOURLY["air"][1] | {"temperature": (-50, 80)}
+    for number, values in enumerate(data["values"][:6]):
+        first, count = (15 + 4 * number, 3) if number < TEACHERS else (FAULT_DAY, days)
+        during = slice(24 * first, 24 * (first + count))
+        columns = dict(zip(ranges, values.T, strict=True))
+        columns[channel][during] += offset
+        labels = np.full(len(values), "", "U6")
+        if number < TEACHERS:
+            labels[: 24 * 28] = "normal"
+            labels[during] = "offset"
+        times = data["start"] + HOUR * np.arange(len(values))
+        files.append(_write_wide(directory / f"station-{number}.csv", times, columns, labels))
+    head = f'model = "classifier"\nperiod = {HOUR}\nclasses = ["normal", "offset"]'
+    return Logs(files, _describe(directory, head, ranges), 28 * DAY)

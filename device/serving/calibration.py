@@ -28,9 +28,10 @@ def is_ready(machine: Entry | None) -> bool:
 
 def windows_to_renew(machine: Entry) -> int:
     """Return from how many normal windows on a machine's calibration is renewed, without a release or a label."""
-    if is_ready(machine) and not machine.get("is_inherited"):
-        return int(_GROWTH * machine["windows"] + 1)
-    return ENOUGH_WINDOWS
+    needs_windows = "anomaly" in machine or "statistics" in machine
+    if machine.get("is_inherited") or (needs_windows and not is_ready(machine)):
+        return ENOUGH_WINDOWS
+    return int(_GROWTH * machine["windows"] + 1)
 
 
 def is_provisional(about: Entry, margin: float) -> bool:

@@ -75,7 +75,7 @@ class CurrentModel:
         Args:
             x: One example in the model's input shape, or a batch of shape (n, ...). Pass a picture as uint8, and
                 other values like the device's training data. For a model with several inputs, pass a dict by name.
-            machine: For a detector on a device that serves several machines, the machine's name.
+            machine: The machine's name, if the device serves several and standardizes their readings.
 
         Returns:
             Class scores or regression outputs, as float32 of shape ``output_shape`` (see `about`). A batch adds a
@@ -110,17 +110,17 @@ class CurrentModel:
         with self._guard:
             return self._refresh()
 
-    def classify(self, x: ArrayLike | Mapping[str, ArrayLike]) -> Any:
+    def classify(self, x: ArrayLike | Mapping[str, ArrayLike], *, machine: str = "") -> Any:
         """Return the name of an example's class (see `classes`), or a list of them for a batch.
 
-        Of several outputs, the first that has classes is used.
+        Of several outputs, the first that has classes is used. The arguments are those of `predict`.
 
         Raises:
             ConfigError: `predict` failed, or the model is not a classifier.
         """
         with self._guard:
             loaded = self._refresh()
-            return loaded.name_classes(loaded.predict(x))
+            return loaded.name_classes(loaded.predict(x, machine))
 
     @property
     def about(self) -> Mapping[str, Any]:

@@ -311,8 +311,6 @@ def _labels(parts: list[Part], period: float) -> list[Stretch]:
     """Return a machine's labels in order. A fault that spans two files is one stretch."""
     merged: list[Stretch] = []
     for stretch in sorted(each for part in parts for each in part.reader.stretches(part.machine, period)):
-        if stretch.is_normal:
-            stretch = stretch._replace(label="normal")
         if merged and merged[-1].label == stretch.label and stretch.since <= merged[-1].before + period:
             merged[-1] = merged[-1]._replace(before=max(stretch.before, merged[-1].before))
         else:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.device.sensors.messages import ResultState
+from fleetfed.device.sensors.messages import ResultState, SensorResult
 from fleetfed.device.sensors.monitor import Monitor
 from fleetfed.device.serving import calibration, updater
 from fleetfed.device.serving.loaded_model import LoadedModel
@@ -19,6 +19,7 @@ from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.device.training.calibrate import Inferring, calibrate_machine
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.examples import MachineExamples, choose, windows_per_machine
+from fleetfed.shared.data.readings.faults import is_kept, kept_spans
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
 from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
@@ -28,11 +29,34 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.series import Series
 
-RESULT: Final = np.dtype([("time", "f8"), ("state", "u1"), ("score", "f4"), ("alarm", "?"), ("channel", "i2")])
-"""One `SensorResult`. ``state`` is an index into `STATES`. Without a score, that is NaN and ``channel`` is -1."""
 STATES: Final = tuple(ResultState)
 _BATCH_VALUES: Final = 1 << 19
 _MOST_ROWS: Final = 100_000_000
+
+
+def result_dtype(series: Series) -> np.dtype[Any]:
+    """Return the dtype that holds a `SensorResult`.
+
+    ``state``, ``channel`` and ``label`` are indices into `STATES`, the channels and the classes. ``score`` also holds a
+    classifier's probability. An absent index is -1, and an absent number is NaN.
+    """
+    fields = [("time", "f8"), ("state", "u1"), ("score", "f4"), ("alarm", "?"), ("channel", "i2"), ("label", "i4")]
+    return np.dtype([*fields, ("forecast", "f4", (len(series.channels) if series.horizon else 0,))])
+
+
+def is_answered(results: Array) -> Array:
+    """Return for each result whether it has the model's output."""
+    return np.asarray(results["state"] == STATES.index(ResultState.OK))
+
+
+def has_alarms(card: ModelCard) -> bool:
+    """Return whether a model raises alarms, and so needs to know each machine's normal windows."""
+    return card.is_detector or card.names_faults
+
+
+def class_names(card: ModelCard) -> tuple[str, ...]:
+    """Return the labels that a device publishes."""
+    return card.class_names or tuple(map(str, range(card.classes)))
 
 
 class MachineLog:
@@ -40,6 +64,7 @@ class MachineLog:
 
     Attributes:
         recording, series: as given.
+        keep_seconds: how long a device with the given ``[data]`` table keeps ordinary readings.
         grid: the machine's rows.
         rows: the numbers of those in which any channel has a value.
 
@@ -47,10 +72,12 @@ class MachineLog:
         ConfigError: a channel has no valid reading.
     """
 
-    def __init__(self, name: str, recording: Recording, series: Series) -> None:
+    def __init__(self, name: str, recording: Recording, series: Series, config: DataConfig) -> None:
         self.recording = recording
         self.series = series
-        self.grid = Grid(series, recording)
+        fitting_rows = config.readings_bytes // (READING.itemsize * len(series.channels))
+        self.keep_seconds = min((config.sensors or SensorConfig()).keep_seconds, fitting_rows * series.period)
+        self.grid = Grid(series, recording, self.keep_seconds)
         self.rows = reduce(np.union1d, (self.grid.recorded_rows(_MOST_ROWS, at) for at in range(len(series.names))))
         silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
         if silent or not len(self.rows):
@@ -68,14 +95,15 @@ class MachineLog:
 
 
 class ReplayedMachine:
-    """One machine under one detector. All times are Unix seconds.
+    """One machine under one model. All times are Unix seconds.
 
     Args:
         log: its log.
-        card: the detector's card.
+        card: the model's card.
         config: the device's ``[data]`` table.
         margin: its ``release.anomaly_margin``.
-        start: when the replay begins. Later labels only judge the alarms, because nobody may send them in time.
+        start: when the replay begins. Only a classifier learns from later labels. For a detector, they judge the
+            alarms, because nobody may send them in time.
 
     Attributes:
         entry: its latest calibration; empty before the first release.
@@ -86,26 +114,32 @@ class ReplayedMachine:
         self._card = card
         self._config = config
         self._margin = margin
-        early = (each for each in log.recording.stretches if each.since < start)
-        self._labels = [each._replace(before=min(each.before, start)) for each in early]
-        fitting_rows = config.readings_bytes // (READING.itemsize * len(log.series.channels))
-        self._keep_seconds = min((config.sensors or SensorConfig()).keep_seconds, fitting_rows * log.series.period)
+        self._start = start
+        self._channels = {None: -1} | {name: number for number, name in enumerate(log.series.names)}
+        self._classes = {None: -1} | {name: number for number, name in enumerate(class_names(card))}
         self._monitor = Monitor("")
         self._alarms: dict[float, Stretch] = {}
-        self._results = [np.empty(0, RESULT)]
+        self._results = [np.empty(0, result_dtype(log.series))]
         self.entry: dict[str, Any] = {}
 
     def results(self) -> Array:
-        """Return the results so far, as an array of `RESULT`."""
+        """Return the results so far, as an array of `result_dtype`."""
         return np.concatenate(self._results)
 
     def examples(self, now: float) -> MachineExamples:
         """Return the windows that a device would choose from its store at this time."""
         self._alarms |= {each.since: each for each in self._monitor.take_alarms()}
+        known = now if self._card.classes else self._start
+        early = (each for each in self._log.recording.stretches if each.since < known)
+        labels = [each._replace(before=min(each.before, known)) for each in early]
+        keeps_faults = self._card.classes and (self._config.sensors or SensorConfig()).keeps_faults
+        faults = kept_spans(labels if keeps_faults else [], self._log.series.period)
         stored = {}
         for name, readings in self._log.recording.readings.items():
-            stored[name] = readings[(readings["time"] >= now - self._keep_seconds) & (readings["time"] < now)]
-        recording = Recording(stored, [*self._alarms.values(), *self._labels])
+            times = readings["time"]
+            is_stored = (times >= now - self._log.keep_seconds) | is_kept(times, faults)
+            stored[name] = readings[is_stored & (times < now)]
+        recording = Recording(stored, [*self._alarms.values(), *labels])
         return choose(recording, self._card, windows_per_machine(self._config, self._card, 1), Skipped())
 
     def serve(
@@ -115,25 +149,26 @@ class ReplayedMachine:
         if model is None:
             self._score(None, self._log.rows_between(since, before), on_rows)
             return
-        examples = self.examples(since)
-        self._calibrate(model, examples, calibration.for_new_version)
+        windows = self._calibrate(model, since, calibration.for_new_version)
         checks = _checks_after(since)
         while len(rows := self._log.rows_between(since, before)):
             # Each row adds at most one window, so earlier checks would find nothing.
-            lacking = calibration.windows_to_renew(self.entry) - examples.available
+            lacking = calibration.windows_to_renew(self.entry) - windows
             earliest = float(rows[0] + max(lacking, 1)) * self._log.series.period
             check = min(next(each for each in checks if each >= min(earliest, before)), before)
             self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
             since = check
             if check < before:
-                examples = self.examples(check)
-                self._calibrate(model, examples, calibration.for_same_version)
+                windows = self._calibrate(model, check, calibration.for_same_version)
 
-    def _calibrate(self, model: Inferring, examples: MachineExamples, rule: Callable[..., Any]) -> None:
+    def _calibrate(self, model: Inferring, now: float, rule: Callable[..., Any]) -> int:
+        """Apply a rule of `calibration`, and return the number of windows that the machine has now."""
         old = {"machines": {"": self.entry}} if self.entry else {}
-        chosen = rule(old, {"machines": {"": calibrate_machine(model, examples, self._config, self._margin)}})
+        entry = calibrate_machine(model, self.examples(now), self._config, self._margin)
+        chosen = rule(old, {"machines": {"": entry}})
         if chosen is not None:
             self.entry = chosen["machines"][""]
+        return int(entry["windows"])
 
     def _release(self, model: Inferring, version: int) -> LoadedModel:
         def run(**inputs: Array) -> dict[str, Array]:
@@ -141,30 +176,46 @@ class ReplayedMachine:
             return {"scores": model.infer(x, chunk=256)}
 
         about = describe(HeldModel(version=version, sha256=bytes(32), card=bytes(32)), self._card, np.empty(0))
-        return LoadedModel(Path(), about | {"anomaly": self.entry["anomaly"], "machines": {"": self.entry}}, run)
+        if self._card.is_detector:
+            about["anomaly"] = self.entry["anomaly"]
+        return LoadedModel(Path(), about | {"machines": {"": self.entry}}, run)
 
     def _score(self, release: LoadedModel | None, rows: Rows, on_rows: Callable[[int], object]) -> None:
         series = self._log.series
         size, channels = self._card.input_shape
-        numbers = {None: -1} | {name: number for number, name in enumerate(series.names)}
         step = max(_BATCH_VALUES // (size * channels), 1)
         for first in range(0, len(rows), step):
             batch = rows[first : first + step]
             windows = self._log.grid.windows(batch, size)
             times = (batch * series.period).tolist()
             results = []
-            for time, window, found in zip(times, windows, self._anomalies(release, windows), strict=True):
-                result = self._monitor.result(time, window, series, release, found)
-                score = np.nan if result.score is None else min(result.score, 1e38)
-                results.append((time, STATES.index(result.state), score, result.alarm, numbers[result.channel]))
-            self._results.append(np.array(results, RESULT))
+            for time, window, found in zip(times, windows, self._outputs(release, windows), strict=True):
+                results.append(self._pack(time, self._monitor.result(time, window, series, release, found)))
+            self._results.append(np.array(results, result_dtype(series)))
             on_rows(len(batch))
 
-    def _anomalies(self, release: LoadedModel | None, windows: Array) -> list[Anomaly | None]:
-        if release is None or not calibration.is_ready(self.entry):
+    def _pack(self, time: float, result: SensorResult) -> tuple[Any, ...]:
+        score = result.probability if result.score is None else min(result.score, 1e38)
+        return (
+            time,
+            STATES.index(result.state),
+            np.nan if score is None else score,
+            result.alarm,
+            self._channels[result.channel],
+            self._classes[result.label],
+            list(result.forecast.values()) if result.forecast else np.nan,
+        )
+
+    def _outputs(self, release: LoadedModel | None, windows: Array) -> list[Any]:
+        """Run the model on a whole batch, which is much faster than the monitor's calls."""
+        if release is None or (has_alarms(self._card) and not calibration.is_ready(self.entry)):
             return [None] * len(windows)
-        # The monitor ignores the score of a window with a gap.
-        found = release.anomaly(np.nan_to_num(windows))
+        # The monitor ignores the output for a window with a gap.
+        lowest = np.array([channel.range[0] for channel in self._log.series.channels], np.float32)
+        filled = np.where(np.isnan(windows), lowest, windows)
+        if not self._card.is_detector:
+            return list(release.predict(filled))
+        found = release.anomaly(filled)
         pairs = zip(found.error.tolist(), found.channel.tolist(), strict=True)
         return [Anomaly(error, found.threshold, channel) for error, channel in pairs]
 

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import itertools
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from logging import ERROR, getLogger
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
 from fleetfed.device.sensors import monitor
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES
+from fleetfed.device.training.calibrate import Inferring
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
-from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine
+from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine, class_names, has_alarms, is_answered
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
+from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
@@ -28,8 +32,9 @@ from fleetfed.shared.model.series import ANOMALY_MARGIN, ENOUGH_WINDOWS, Series
 
 FIRST_ROUNDS: Final = 20
 RENEWAL_ROUNDS: Final = 3
-DETECTOR: Final = "detector"
-BASELINE: Final = "z-scores"
+FLEET: Final = "fleet"
+ALONE: Final = "alone"
+Z_SCORES: Final = "z-scores"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +45,8 @@ class Options:
         learn, renew: as for `timeline.plan`.
         margin, data: the devices' ``release.anomaly_margin``, and their ``[data]`` table.
         seed: as for `simulate`.
-        baseline: whether z-scores are replayed too.
+        baseline: whether z-scores are replayed too, for a detector.
+        alone: whether each of several machines is also replayed with a model that only it trains.
     """
 
     learn: float = 0.0
@@ -49,6 +55,7 @@ class Options:
     data: DataConfig = field(default_factory=DataConfig)
     seed: int = 1
     baseline: bool = True
+    alone: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -56,19 +63,21 @@ class Backtest:
     """The outcome of a replay.
 
     Attributes:
-        run: the last model.
+        run: the fleet's last model.
         logs: each machine's log.
-        results: for `DETECTOR` and `BASELINE`, each machine's array of `RESULT`.
-        calibrations: each machine's last ``anomaly`` entry under the detector. It is empty if there is none.
-        notes: what the replay has assumed, as sentences.
+        results: for `FLEET`, and for `ALONE` and `Z_SCORES` if replayed, each machine's array of `result_dtype`.
+        times: when the fleet has trained.
+        taught: by class, the largest number of machines that have trained on it at once.
+        calibrations: each machine's last ``anomaly`` entry in the fleet. It is empty if there is none.
         warnings: machines that were left out, and what the training has reported.
     """
 
     run: Run
     logs: dict[str, MachineLog]
     results: dict[str, dict[str, Array]]
+    times: timeline.Timeline
+    taught: Counter[int]
     calibrations: dict[str, Mapping[str, Any]]
-    notes: list[str]
     warnings: list[str]
 
 
@@ -84,10 +93,8 @@ class _NoModel:
 
 def series_of(card: ModelCard) -> Series:
     """Return the channels of a model. Raise `ConfigError` if it cannot be replayed."""
-    if card.series is None or not card.is_detector:
-        raise ConfigError(
-            f'model {card.name} is not a detector of channels. Pass a description with model = "detector"'
-        )
+    if card.series is None:
+        raise ConfigError(f"model {card.name} describes no channels. Pass a description (docs/how-to/sensors.md)")
     return card.series
 
 
@@ -100,56 +107,120 @@ def replay(
     """Replay the logs of some machines, each as one device of a fleet.
 
     Args:
-        start: the detector, usually untrained.
+        start: the model, usually untrained.
         recordings: the readings and labels of each machine.
         options: how to replay.
         progress: called with the finished share of the work.
 
     Raises:
-        ConfigError: the model is not a detector, or no machine has enough complete windows.
+        ConfigError: the model describes no channels, or no machine has enough complete windows.
     """
-    series = series_of(start.card)
-    logs, problems = _usable_logs(recordings, series)
+    card, series = start.card, series_of(start.card)
+    logs, problems = _usable_logs(recordings, series, options.data)
     spans = {name: log.span for name, log in logs.items()}
-    times = timeline.plan(spans, series.period, start.card.input_shape[0], options.learn, options.renew)
-    no_model = _NoModel(start.card)
-    fleets = {DETECTOR: _machines(logs, start.card, times, options)}
-    if options.baseline:
-        fleets[BASELINE] = _machines(logs, no_model.card, times, options)
-    on_rows = _counter(len(fleets) * _count_rows(logs, times, times.releases[0], times.end), progress)
+    least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else FEWEST_EXAMPLES)
+    times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, least_rows=least)
+    has_alone = options.alone and len(logs) > 1
+    has_z_scores = options.baseline and card.is_detector
+    rows = _count_rows(logs, times, times.releases[0], times.end)
+    on_rows = _counter((1 + has_alone + has_z_scores) * rows, progress)
 
-    run, version = start, 0
-    for since, before in itertools.pairwise([*times.releases, times.end]):
-        if not _count_rows(logs, times, since, before):
-            continue
-        windows = [each.examples(times.starts[name] + since).x for name, each in fleets[DETECTOR].items()]
-        windows = [each for each in windows if len(each) >= FEWEST_EXAMPLES]
-        if windows:
-            run = _train(run, windows, RENEWAL_ROUNDS if version else FIRST_ROUNDS, options, problems)
-            version += 1
-        for kind, machines in fleets.items():
-            opened = open_as_application(run.model, run.card) if kind == DETECTOR else nullcontext(no_model)
-            with opened as model, _without_advice():
-                for name, machine in machines.items():
-                    origin = times.starts[name]
-                    machine.serve(model if version else None, version, origin + since, origin + before, on_rows)
-
-    results = {kind: {name: each.results() for name, each in machines.items()} for kind, machines in fleets.items()}
+    fleet = _Fleet(start, logs, times, options)
+    results = {FLEET: fleet.replay(on_rows)}
+    problems += fleet.warnings + _check_answered(results[FLEET], card)
+    if has_alone:
+        results[ALONE] = {}
+        for name, log in logs.items():
+            results[ALONE] |= _Fleet(start, {name: log}, times, options).replay(on_rows)
+    if has_z_scores:
+        results[Z_SCORES] = _Fleet(start, logs, times, options, stand_in=_NoModel(card)).replay(on_rows)
     return Backtest(
-        run=run,
+        run=fleet.run,
         logs=logs,
         results=results,
-        calibrations={name: each.entry.get("anomaly") or {} for name, each in fleets[DETECTOR].items()},
-        notes=times.describe(),
-        warnings=list(dict.fromkeys(problems + _check_scored(results[DETECTOR]))),
+        times=times,
+        taught=fleet.taught,
+        calibrations={name: each.entry.get("anomaly") or {} for name, each in fleet.machines.items()},
+        warnings=list(dict.fromkeys(problems)),
     )
 
 
-def _usable_logs(recordings: Mapping[str, Recording], series: Series) -> tuple[dict[str, MachineLog], list[str]]:
+class _Fleet:
+    """Machines that share one model. With a ``stand_in``, they use that and train nothing.
+
+    Attributes:
+        run, taught, warnings: as in `Backtest`.
+        machines: the machines by name.
+    """
+
+    def __init__(
+        self,
+        start: Run,
+        logs: Mapping[str, MachineLog],
+        times: timeline.Timeline,
+        options: Options,
+        stand_in: _NoModel | None = None,
+    ) -> None:
+        self._logs, self._times, self._options, self._stand_in = logs, times, options, stand_in
+        self._version = 0
+        self.run = start
+        self.taught = Counter[int]()
+        self.warnings: list[str] = []
+        self.machines = {}
+        for name, log in logs.items():
+            first = times.starts[name] + times.releases[0]
+            self.machines[name] = ReplayedMachine(log, (stand_in or start).card, options.data, options.margin, first)
+
+    def replay(self, on_rows: Callable[[int], object]) -> dict[str, Array]:
+        """Return each machine's results."""
+        times = self._times
+        for since, before in itertools.pairwise([*times.releases, times.end]):
+            if not _count_rows(self._logs, times, since, before):
+                continue
+            if self._stand_in:
+                self._version += 1
+                self._serve(self._stand_in, since, before, on_rows)
+                continue
+            stored = (each.examples(times.starts[name] + since) for name, each in self.machines.items())
+            if examples := [each for each in stored if len(each.x) >= FEWEST_EXAMPLES]:
+                self._train(examples)
+            with open_as_application(self.run.model, self.run.card) as model:
+                self._serve(model if self._version else None, since, before, on_rows)
+        return {name: each.results() for name, each in self.machines.items()}
+
+    def _serve(self, model: Inferring | None, since: float, before: float, on_rows: Callable[[int], object]) -> None:
+        with _without_advice():
+            for name, machine in self.machines.items():
+                origin = self._times.starts[name]
+                machine.serve(model, self._version, origin + since, origin + before, on_rows)
+
+    def _train(self, examples: list[MachineExamples]) -> None:
+        """Run some rounds with default settings. A class that is new to the fleet gets as many as the first release."""
+        taught = Counter[int]()
+        if self.run.card.classes:
+            taught.update(number for each in examples for number in set(each.y.tolist()))
+        is_new = not self._version or taught.keys() - self.taught.keys()
+        rounds = FIRST_ROUNDS if is_new else RENEWAL_ROUNDS
+        settings: dict[str, Any] = {"holdout": self._options.data.holdout, "seed": self._options.seed}
+        if len(examples) == 1:
+            settings["mode"] = "plain"
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", UserWarning)
+            # Windows with far values show up as alarms anyway, and later readings are the better test of the model.
+            warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat")
+            self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)
+        self.warnings += (str(each.message) for each in caught)
+        self.taught |= taught
+        self._version += 1
+
+
+def _usable_logs(
+    recordings: Mapping[str, Recording], series: Series, config: DataConfig
+) -> tuple[dict[str, MachineLog], list[str]]:
     logs, problems = {}, []
     for name, recording in recordings.items():
         try:
-            logs[name] = MachineLog(name, recording, series)
+            logs[name] = MachineLog(name, recording, series, config)
         except ConfigError as error:
             problems.append(f"{error}, so it is left out")
             continue
@@ -164,18 +235,9 @@ def _usable_logs(recordings: Mapping[str, Recording], series: Series) -> tuple[d
     return logs, problems
 
 
-def _machines(
-    logs: Mapping[str, MachineLog], card: ModelCard, times: timeline.Timeline, options: Options
-) -> dict[str, ReplayedMachine]:
-    machines = {}
-    for name, log in logs.items():
-        start = times.starts[name] + times.releases[0]
-        machines[name] = ReplayedMachine(log, card, options.data, options.margin, start)
-    return machines
-
-
 def _count_rows(logs: Mapping[str, MachineLog], times: timeline.Timeline, since: float, before: float) -> int:
-    return sum(len(logs[name].rows_between(origin + since, origin + before)) for name, origin in times.starts.items())
+    starts = times.starts
+    return sum(len(log.rows_between(starts[name] + since, starts[name] + before)) for name, log in logs.items())
 
 
 def _counter(total: int, progress: Callable[[float], object]) -> Callable[[int], None]:
@@ -187,19 +249,6 @@ def _counter(total: int, progress: Callable[[float], object]) -> Callable[[int],
         progress(done / total)
 
     return on_rows
-
-
-def _train(run: Run, windows: list[Array], rounds: int, options: Options, problems: list[str]) -> Run:
-    """Run some rounds with default settings, and add their warnings to ``problems``."""
-    alone: dict[str, Any] = {"mode": "plain"} if len(windows) == 1 else {}
-    data = [(each, None) for each in windows]
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        # Windows with far values show up as alarms anyway.
-        warnings.filterwarnings("ignore", "data of .*: skipped")
-        run = simulate(run, data, rounds, holdout=options.data.holdout, seed=options.seed, progress=False, **alone)
-    problems += (str(each.message) for each in caught)
-    return run
 
 
 @contextmanager
@@ -214,13 +263,18 @@ def _without_advice() -> Iterator[None]:
         log.setLevel(level)
 
 
-def _check_scored(results: Mapping[str, Array]) -> list[str]:
-    """Return a warning about machines without any score. Raise `ConfigError` if that is all of them."""
-    unscored = [name for name, each in results.items() if np.isnan(each["score"]).all()]
+def _check_answered(results: Mapping[str, Array], card: ModelCard) -> list[str]:
+    """Return a warning about machines without any output. Raise `ConfigError` if that is all of them."""
+    silent = [name for name, each in results.items() if not is_answered(each).any()]
+    needs = "earlier windows without a gap or a stuck sensor"
+    if has_alarms(card):
+        needs = f"{ENOUGH_WINDOWS} earlier windows without a gap, a stuck sensor or a labeled fault"
+    if card.classes:
+        needs += f", and a machine with the labels {first_names(class_names(card))}"
     reason = (
-        f"That needs {ENOUGH_WINDOWS} earlier windows without a gap, a stuck sensor or a labeled fault, within "
-        "data.sensors.keep_days. Check --label-column, leave out rare channels with --channel, or raise `max_gap`"
+        f"That needs {needs}, within data.sensors.keep_days. Check --label-column and --learn, leave out rare "
+        "channels, or raise `max_gap`"
     )
-    if len(unscored) == len(results):
-        raise ConfigError(f"no window got a score. {reason}")
-    return [f"no window of {', '.join(unscored)} got a score. {reason}"] if unscored else []
+    if len(silent) == len(results):
+        raise ConfigError(f"no window got a result. {reason}")
+    return [f"no window of {', '.join(silent)} got a result. {reason}"] if silent else []

@@ -1,26 +1,28 @@
-"""Present a backtest: a summary, a CSV table of its alarms, and one page that needs no other file."""
+"""Present a backtest: a CSV table of its alarms or its results, and one page that needs no other file."""
 
 from __future__ import annotations
 
 import base64
 import csv
 import io
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from html import escape
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from fleetfed.device.sensors.messages import iso_time
 from fleetfed.device.training.window_score import describe_levels
-from fleetfed.sdk.backtest.figures import Alarm, Figures, faults_of
-from fleetfed.sdk.backtest.replay import DETECTOR, Backtest
+from fleetfed.sdk.backtest.alarms import Alarm, faults_of
+from fleetfed.sdk.backtest.playback import STATES, class_names
+from fleetfed.sdk.backtest.replay import FLEET, Backtest, series_of
+from fleetfed.sdk.backtest.summary import Summary
 from fleetfed.sdk.backtest.timeline import format_duration
+from fleetfed.shared.data.readings.examples import label_windows
 from fleetfed.shared.model.arrays import Array
 
-NO_LABELS: Final = "The replay has no labeled fault, so it cannot show how many faults these alarms miss."
 ALARM_COLUMNS: Final = ("machine", "start", "duration", "score", "channel", "fault")
-_TOO_MUCH: Final = 0.25
+_ROWS_AT_ONCE: Final = 10_000
 _BINS: Final = 1200
 _MOST_ZOOMS: Final = 5
 _MOST_PLOTTED: Final = 50
@@ -29,53 +31,6 @@ _STYLE: Final = (
     "table{border-collapse:collapse}td,th{padding:.2rem 1.5rem .2rem 0;border-bottom:1px solid #ddd;text-align:left}"
     "img{max-width:100%}"
 )
-
-
-def summary_rows(figures: Mapping[str, Figures]) -> list[list[str]]:
-    """Return one row for each figure: its name, and its value under each detector."""
-    columns = [_described(each) for each in figures.values()]
-    return [[name, *(each.get(name, "-") for each in columns)] for name in columns[0]]
-
-
-def _described(figures: Figures) -> dict[str, str]:
-    def percent(share: float | None) -> str:
-        return "-" if share is None else f"{100 * share:.1f} %"
-
-    rows = {
-        "machine-days": f"{figures.machine_days:.4g}",
-        "alarms": str(figures.alarms),
-        "alarms per machine-day": f"{figures.alarms_per_machine_day:.2f}",
-        "time in alarm": percent(figures.time_in_alarm),
-    }
-    if figures.worst_month is not None:
-        rows["worst month in alarm"] = percent(figures.worst_month)
-    if figures.faults:
-        rows["faults found"] = f"{figures.faults_found} of {figures.faults}"
-        rows["of these, in an earlier alarm"] = str(figures.faults_in_earlier_alarm)
-        rows["median delay"] = "-" if figures.median_delay is None else format_duration(figures.median_delay)
-        rows["faults' time in alarm"] = percent(figures.fault_time_in_alarm)
-        rows["false alarms"] = str(figures.false_alarms)
-        rows["other time in alarm"] = percent(figures.false_time_in_alarm)
-    rows["longest false alarm" if figures.faults else "longest alarm"] = format_duration(figures.longest_false_alarm)
-    rows["time with a missing sensor"] = percent(figures.time_missing)
-    rows["time with a stuck sensor"] = percent(figures.time_stuck)
-    return rows
-
-
-def advice(figures: Figures) -> list[str]:
-    """Return warnings about figures that usually mean a wrong setup."""
-    warnings = []
-    if (figures.false_time_in_alarm or 0) > _TOO_MUCH:
-        warnings.append(
-            "much of the replay is in alarm. If the machines were healthy, the first part lacks some of their usual "
-            "states, such as a whole day. Pass a longer log, or raise --learn"
-        )
-    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _TOO_MUCH:
-        warnings.append(
-            "much of the replay has no score, because a sensor is missing or stuck. Leave it out with --channel, or "
-            "raise its `max_gap` in the description"
-        )
-    return warnings
 
 
 def strongest(alarms: Iterable[Alarm]) -> list[Alarm]:
@@ -109,28 +64,57 @@ def alarm_table(alarms: Iterable[Alarm]) -> str:
     writer.writeheader()
     for alarm in alarms:
         record = alarm_record(alarm)
-        for key in ("machine", "fault"):
-            # A spreadsheet would run such a name from a log as a formula.
-            if record[key].startswith(("=", "+", "-", "@")):
-                record[key] = f"'{record[key]}"
-        writer.writerow(record)
+        writer.writerow(record | {key: _cell(record[key]) for key in ("machine", "fault")})
     return text.getvalue()
 
 
-def page(backtest: Backtest, figures: Mapping[str, Figures], alarms: Sequence[Alarm], notes: Iterable[str]) -> str:
+def result_table(backtest: Backtest) -> Iterator[str]:
+    """Yield the content of ``results.csv`` in parts. It has what a classifier or a forecaster would have published."""
+    series = series_of(backtest.run.card)
+    # The index -1 means no answer.
+    labels = np.array([*map(_cell, class_names(backtest.run.card)), ""])
+    outputs = ["forecast_time", *map(_cell, series.names)] if series.horizon else ["label", "probability", "alarm"]
+    yield _csv([["machine", "time", "state", *outputs]])
+    for name, everything in backtest.results[FLEET].items():
+        for results in np.array_split(everything, 1 + len(everything) // _ROWS_AT_ONCE):
+            times = results["time"]
+            columns: list[Iterable[Any]] = [map(_clock, times), np.array(STATES)[results["state"]]]
+            if series.horizon:
+                columns += [map(_clock, times + series.horizon * series.period), *_numbers(results["forecast"].T)]
+            else:
+                columns += [labels[results["label"]], _numbers(results["score"]), results["alarm"].astype(int)]
+            yield _csv([_cell(name), *row] for row in zip(*columns, strict=True))
+
+
+def _csv(rows: Iterable[Iterable[object]]) -> str:
+    text = io.StringIO()
+    csv.writer(text).writerows(rows)
+    return text.getvalue()
+
+
+def _cell(name: str) -> str:
+    """Quote a name from a log that a spreadsheet would run as a formula."""
+    return f"'{name}" if name.startswith(("=", "+", "-", "@")) else name
+
+
+def _numbers(values: Array) -> Array:
+    return np.where(np.isnan(values), "", values.astype(str))
+
+
+def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: Iterable[str]) -> str:
     """Return the HTML page. It needs Matplotlib."""
     parts = [
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>Backtest</title><style>{_STYLE}</style>',
         "<h1>Backtest</h1>",
-        _table(("", *figures), summary_rows(figures)),
-        "" if figures[DETECTOR].faults else f"<p>{NO_LABELS}</p>",
+        *(f"<p>{escape(each.title)}</p>{_table(('', *each.columns), each.rows)}" for each in summary.tables),
+        _list([*summary.remarks, *(f"Warning: {each}" for each in backtest.warnings + summary.warnings)]),
         "<h2>Assumptions</h2>",
-        _list([*notes, *(f"Warning: {each}" for each in backtest.warnings)]),
-        "<h2>Machines</h2><p>Alarms are red, labeled faults are black bars, and the learning time is gray.</p>",
+        _list(notes),
+        f"<h2>Machines</h2><p>{_legend(backtest)}, and the learning time is gray.</p>",
     ]
-    by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[DETECTOR][name]["alarm"]))
+    by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
     if len(by_alarms) > _MOST_PLOTTED:
-        parts.append(f"<p>These are the {_MOST_PLOTTED} of {len(by_alarms)} machines with the most time in alarm.</p>")
+        parts.append(f"<p>These are {_MOST_PLOTTED} of {len(by_alarms)} machines. Those with alarms come first.</p>")
     for name in by_alarms[:_MOST_PLOTTED]:
         log = backtest.logs[name]
         parts += [f"<h3>{escape(name)}</h3>", _plot(backtest, name, alarms, *log.span)]
@@ -141,8 +125,17 @@ def page(backtest: Backtest, figures: Mapping[str, Figures], alarms: Sequence[Al
         margin = 3 * (alarm.before - alarm.since)
         parts.append(f"<h3>{escape(alarm.machine)}, {_clock(alarm.since)}: {escape(alarm.channel)}</h3>")
         parts.append(_plot(backtest, alarm.machine, alarms, alarm.since - margin, alarm.before + margin))
-    parts += ["<h2>All alarms</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms)), "</html>"]
-    return "\n".join(parts)
+    if alarms:
+        parts += ["<h2>All alarms</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms))]
+    return "\n".join([*parts, "</html>"])
+
+
+def _legend(backtest: Backtest) -> str:
+    if backtest.run.card.is_detector:
+        return "Alarms are red, labeled faults are black bars"
+    if backtest.run.card.classes:
+        return "The fleet's answers are orange, labels are black"
+    return "The fleet's forecasts are orange"
 
 
 def _clock(seconds: float) -> str:
@@ -161,47 +154,79 @@ def _table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 
 def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, before: float) -> str:
-    """Return an ``img`` element with a machine's channels and its score between two Unix times."""
+    """Return an ``img`` element with a machine's channels and results between two Unix times."""
     from matplotlib.dates import ConciseDateFormatter
     from matplotlib.figure import Figure
 
-    log, results = backtest.logs[name], backtest.results[DETECTOR][name]
-    period = log.series.period
+    log, results, card = backtest.logs[name], backtest.results[FLEET][name], backtest.run.card
+    period, horizon = log.series.period, log.series.horizon
     since, before = max(since, log.span[0]), min(before, log.span[1])
     rows = log.rows_between(since, before)
     shown = results[(results["time"] >= since) & (results["time"] < before)]
-    curves = {}
-    for channel, values in zip(log.series.channels, log.grid.values(rows).T, strict=True):
-        curves[f"{channel.name} {channel.unit}"] = rows * period, values
-    curves["score"] = shown["time"], np.maximum(shown["score"], 0.01)
-    height = 0.6 + 1.1 * len(curves)
+    bins = _Bins(since - period / 2, period * np.ceil((before - since) / period / _BINS))
+    titles = [f"{channel.name} {channel.unit}" for channel in log.series.channels]
+    if not horizon:
+        titles.append("class" if card.classes else "score")
+    heights = [1.1] * (len(titles) - 1) + [np.clip(0.2 * card.classes, 1.1, 10)]
+    height = 0.6 + sum(heights)
     figure = Figure(figsize=(12, height), dpi=100)
-    edges = {"left": 0.06, "right": 0.97, "bottom": 0.5 / height, "top": 1 - 0.3 / height, "hspace": 0.35}
-    panels = figure.subplots(len(curves), sharex=True, gridspec_kw=edges)
+    edges = {"left": 0.08, "right": 0.97, "bottom": 0.5 / height, "top": 1 - 0.3 / height, "hspace": 0.35}
+    panels = figure.subplots(len(titles), sharex=True, squeeze=False, height_ratios=heights, gridspec_kw=edges)[:, 0]
+    last = panels[-1]
+
+    for axes, values in zip(panels, log.grid.values(rows).T, strict=False):
+        bins.draw_curve(axes, rows * period, values, "tab:blue")
     learned = results["time"][0] if len(results) else before
-    marks = (
-        ([(log.span[0], learned)], (0, 1), "#00000014"),
-        ([(each.since, each.before) for each in alarms if each.machine == name], (0, 1), "#d6272850"),
-        ([(each.since, each.before) for each in faults_of(log)], (0.95, 0.05), "black"),
-    )
-    width = period * np.ceil((before - since) / period / _BINS)
-    for axes, (title, (times, values)) in zip(panels, curves.items(), strict=True):
-        low, high = _envelope(((times - since + period / 2) // width).astype(np.intp), values)
-        axes.fill_between(_dates(since + width * np.arange(len(low))), low, high, color="tab:blue", linewidth=0.8)
+    marks = [([(log.span[0], learned)], (0.0, 1.0), "#00000014")]
+    if horizon:
+        for axes, values in zip(panels, shown["forecast"].T, strict=True):
+            bins.draw_curve(axes, shown["time"] + horizon * period, values, "#ff7f0ea0")
+    elif card.classes:
+        bins.draw_classes(last, rows * period, label_windows(rows, log.recording.stretches, card), 0.15, "black")
+        bins.draw_classes(last, shown["time"], shown["label"], -0.15, "tab:orange")
+        last.set_yticks(range(card.classes), class_names(card), parse_math=False)
+        last.set_ylim(-0.5, card.classes - 0.5)
+    else:
+        bins.draw_curve(last, shown["time"], np.maximum(shown["score"], 0.01), "tab:blue")
+        last.axhline(1, color="tab:red", linewidth=0.8)
+        last.set_yscale("log")
+        marks.append(([(each.since, each.before) for each in alarms if each.machine == name], (0, 1), "#d6272850"))
+        marks.append(([(each.since, each.before) for each in faults_of(log)], (0.95, 0.05), "black"))
+
+    for axes, title in zip(panels, titles, strict=True):
         axes.set_title(title, loc="left", fontsize=9, pad=2, y=1, parse_math=False)
         axes.tick_params(labelsize=8)
         for spans, extent, color in marks:
             ranges = [(_dates(first), _dates(end) - _dates(first)) for first, end in spans]
             axes.broken_barh(ranges, extent, color=color, transform=axes.get_xaxis_transform())
-    score = panels[-1]
-    score.axhline(1, color="tab:red", linewidth=0.8)
-    score.set(yscale="log", xlim=(_dates(since), _dates(before)))
-    score.minorticks_off()
-    score.xaxis.set_major_formatter(ConciseDateFormatter(score.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]
+    last.set_xlim(_dates(since), _dates(before))
+    last.minorticks_off()
+    last.xaxis.set_major_formatter(ConciseDateFormatter(last.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]
     png = io.BytesIO()
     figure.savefig(png, format="png")
     source = base64.b64encode(png.getvalue()).decode()
-    return f'<img alt="The channels and the score of {escape(name)}" src="data:image/png;base64,{source}">'
+    return f'<img alt="The channels and the results of {escape(name)}" src="data:image/png;base64,{source}">'
+
+
+class _Bins(NamedTuple):
+    """Reduces what is drawn to about one value per pixel. The first bin's start and the width are in seconds."""
+
+    start: float
+    width: float
+
+    def draw_curve(self, axes: Any, times: Array, values: Array, color: str) -> None:
+        low, high = _envelope(self._numbers(times), values)
+        axes.fill_between(self._centers(np.arange(len(low))), low, high, color=color, linewidth=0.8)
+
+    def draw_classes(self, axes: Any, times: Array, classes: Array, offset: float, color: str) -> None:
+        bins, numbers = np.unique(np.stack([self._numbers(times), classes])[:, classes >= 0], axis=1)
+        axes.plot(self._centers(bins), numbers + offset, "s", color=color, markersize=2)
+
+    def _numbers(self, times: Array) -> Array:
+        return ((times - self.start) // self.width).astype(np.intp)
+
+    def _centers(self, numbers: Array) -> Any:
+        return _dates(self.start + self.width * (numbers + 0.5))
 
 
 def _envelope(bins: Array, values: Array) -> tuple[Array, Array]:

@@ -8,10 +8,9 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.shared.data.readings.windows import DAY
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.series import ENOUGH_WINDOWS
 
-DAY: Final = 86_400.0
 WEEK: Final = 7 * DAY
 UNITS: Final = {"d": DAY, "h": 3600.0, "min": 60.0, "s": 1.0}
 
@@ -43,7 +42,7 @@ class Timeline:
         if len(self.releases) > 1:
             renewals = f"with a renewal every {format_duration(self.releases[1] - first)}"
         lines = [
-            f"The first {format_duration(first)} count as normal, and train the detector (--learn).",
+            f"The first {format_duration(first)} train the model, and are not scored (--learn).",
             f"The other {format_duration(self.end - first)} are replayed {renewals} (--renew).",
         ]
         if len(set(self.starts.values())) > 1:
@@ -51,7 +50,9 @@ class Timeline:
         return lines
 
 
-def plan(spans: Mapping[str, tuple[float, float]], period: float, window: int, learn: float, renew: float) -> Timeline:
+def plan(
+    spans: Mapping[str, tuple[float, float]], period: float, window: int, learn: float, renew: float, *, least_rows: int
+) -> Timeline:
     """Return the timeline for some logs.
 
     Args:
@@ -59,6 +60,7 @@ def plan(spans: Mapping[str, tuple[float, float]], period: float, window: int, l
         period, window: the seconds between rows, and the rows of a window.
         learn: the seconds of the first part; 0 for a week, or a third of a shorter log.
         renew: the seconds between releases; 0 for only one.
+        least_rows: the rows that the model needs to learn.
 
     Raises:
         ConfigError: the logs are too short, or an option does not fit them.
@@ -68,8 +70,8 @@ def plan(spans: Mapping[str, tuple[float, float]], period: float, window: int, l
     if most_at_once > len(spans) / 2:
         firsts[:] = firsts.min()
     lengths = lasts - firsts
-    least = (ENOUGH_WINDOWS + window) * period
-    needs = f"a detector needs {format_duration(least)} to learn, at a row every {period:g} s"
+    least = least_rows * period
+    needs = f"a model needs {format_duration(least)} to learn, at a row every {period:g} s"
     if 0 < learn < least:
         raise ConfigError(f"--learn is {format_duration(learn)}, but {needs}. Raise it")
     if 0 < renew < window * period:

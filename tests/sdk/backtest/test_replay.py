@@ -9,9 +9,9 @@ import pytest
 from fleetfed_testing.pumps import START, model, rows
 
 from fleetfed.sdk.backtest import timeline
-from fleetfed.sdk.backtest.figures import list_alarms, summarize
+from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms
 from fleetfed.sdk.backtest.playback import STATES
-from fleetfed.sdk.backtest.replay import BASELINE, DETECTOR, Backtest, Options, replay
+from fleetfed.sdk.backtest.replay import FLEET, Z_SCORES, Backtest, Options, replay
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
 from fleetfed.shared.errors import ConfigError
@@ -51,7 +51,7 @@ def test_live_device_with_the_same_models_publishes_the_same_results_across_a_re
         for backtest, part in ((first, values[250:450]), (second, values[450:])):
             device.release(replace(model(), data=backtest.run.model))
             live += [device.run(row[None]) for row in part]
-    results = second.results[DETECTOR]["p1"]
+    results = second.results[FLEET]["p1"]
     assert [each["alarm"] for each in live] == results["alarm"].tolist()
     assert [each["state"] for each in live] == [STATES[each] for each in results["state"]]
     assert [each["score"] or np.nan for each in live] == pytest.approx(results["score"].tolist(), rel=1e-4, nan_ok=True)
@@ -65,14 +65,14 @@ def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> 
     one[500:] *= 1.5
     other[450:] *= 0.5
     after = replayed({"a": recorded(one, (350, 400), (500, 640)), "b": recorded(other)})
-    for kind in (DETECTOR, BASELINE):
+    for kind in (FLEET, Z_SCORES):
         assert before.results[kind]["a"][:250].tobytes() == after.results[kind]["a"][:250].tobytes()
     assert [row["contributors"] for row in after.run.history] == [2] * len(after.run.history)
 
 
 def test_figures_count_found_and_missed_faults_and_false_alarms() -> None:
     backtest = replayed({"a": recorded(eventful(), (0, 10), (300, 330), (380, 390))}, margin=2)
-    found, alarms = summarize(backtest, DETECTOR), list_alarms(backtest, DETECTOR)
+    found, alarms = count_alarms(backtest, FLEET), list_alarms(backtest, FLEET)
     assert [(each.channel, each.fault) for each in alarms] == [("flow", "valve"), ("current", "")]
     assert (found.faults, found.faults_found, found.false_alarms) == (2, 1, 1)
     assert found.median_delay == alarms[0].since - FIRST - 300 <= 4
@@ -85,7 +85,7 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
     del broken.readings["current"]
     machines = {"old": recorded(rows(600)), "new": recorded(rows(3700), first=FIRST + 400), "broken": broken}
     backtest = replayed(machines, renew=0, baseline=False)
-    assert [STATES[each] for each in backtest.results[DETECTOR]["new"]["state"][[0, -1]]] == ["learning", "ok"]
+    assert [STATES[each] for each in backtest.results[FLEET]["new"]["state"][[0, -1]]] == ["learning", "ok"]
     assert backtest.warnings == ["machine broken has no valid reading of current, so it is left out"]
 
 
@@ -96,7 +96,7 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
         (600, {"learn": 100}, "--learn is 100 s"),
         (600, {"learn": 600}, "Lower it"),
         (600, {"renew": 1}, "at least one window"),
-        (600, {"kind": "forecaster"}, "not a detector"),
+        (600, {"kind": "classifier"}, "a machine with the labels normal, worn"),
     ],
 )
 def test_replay_that_cannot_give_alarms_is_rejected(count, options, message) -> None:
@@ -105,8 +105,8 @@ def test_replay_that_cannot_give_alarms_is_rejected(count, options, message) -> 
 
 
 def test_logs_keep_their_calendar_unless_most_of_them_do_not_overlap() -> None:
-    together = timeline.plan({"a": (0, 3000), "b": (500, 3000)}, 1, 30, 0, 0)
-    apart = timeline.plan({"a": (0, 3000), "b": (5000, 8000)}, 1, 30, 0, 0)
+    together = timeline.plan({"a": (0, 3000), "b": (500, 3000)}, 1, 30, 0, 0, least_rows=230)
+    apart = timeline.plan({"a": (0, 3000), "b": (5000, 8000)}, 1, 30, 0, 0, least_rows=230)
     assert (together.starts, apart.starts) == ({"a": 0, "b": 0}, {"a": 0, "b": 5000})
     assert together.releases == apart.releases == [1000]
     assert "as if all had begun together" in apart.describe()[-1]

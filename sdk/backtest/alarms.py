@@ -9,11 +9,14 @@ import numpy as np
 
 from fleetfed.device.sensors.messages import ResultState
 from fleetfed.sdk.backtest.playback import STATES, MachineLog
-from fleetfed.sdk.backtest.replay import Backtest
-from fleetfed.sdk.backtest.timeline import DAY, WEEK
+from fleetfed.sdk.backtest.replay import FLEET, Backtest
+from fleetfed.sdk.backtest.summary import Summary, Table, percent
+from fleetfed.sdk.backtest.timeline import WEEK, format_duration
 from fleetfed.shared.data.readings.recording import Stretch
+from fleetfed.shared.data.readings.windows import DAY
 from fleetfed.shared.model.arrays import Array
 
+_TOO_MUCH: Final = 0.25
 _WINDOWS_AFTER: Final = 2
 """After a fault, one window still holds it, and the off-delay takes another. An alarm is not false in that time."""
 
@@ -87,7 +90,7 @@ def during_faults(log: MachineLog, results: Array, after: float = 0.0) -> Array:
 
 
 def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
-    """Return the alarms of the detector or of the baseline, in order of time."""
+    """Return the alarms in one entry of `Backtest.results`, in order of time."""
     alarms = []
     for name, results in backtest.results[kind].items():
         log = backtest.logs[name]
@@ -110,8 +113,18 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
     return sorted(alarms, key=lambda each: each.since)
 
 
-def summarize(backtest: Backtest, kind: str) -> Figures:
-    """Return the figures of the detector or of the baseline."""
+def summarize(backtest: Backtest) -> Summary:
+    """Compare the detectors."""
+    figures = {kind: count_alarms(backtest, kind) for kind in backtest.results}
+    remarks = ["The first part counts as normal, unless it is labeled as a fault."]
+    if not figures[FLEET].faults:
+        remarks.append("The replay has no labeled fault, so it cannot show how many faults these alarms miss.")
+    table = Table.of("", {kind: _described(each) for kind, each in figures.items()})
+    return Summary(figures=figures, tables=[table], remarks=remarks, warnings=_advice(figures[FLEET]))
+
+
+def count_alarms(backtest: Backtest, kind: str) -> Figures:
+    """Return the figures for one entry of `Backtest.results`."""
     watched, in_faults, outside_faults = [], [], []
     delays: list[float | None] = []
     longest = 0.0
@@ -148,6 +161,44 @@ def summarize(backtest: Backtest, kind: str) -> Figures:
     )
 
 
+def _described(figures: Figures) -> dict[str, str]:
+    rows = {
+        "machine-days": f"{figures.machine_days:.4g}",
+        "alarms": str(figures.alarms),
+        "alarms per machine-day": f"{figures.alarms_per_machine_day:.2f}",
+        "time in alarm": percent(figures.time_in_alarm),
+    }
+    if figures.worst_month is not None:
+        rows["worst month in alarm"] = percent(figures.worst_month)
+    if figures.faults:
+        rows["faults found"] = f"{figures.faults_found} of {figures.faults}"
+        rows["of these, in an earlier alarm"] = str(figures.faults_in_earlier_alarm)
+        rows["median delay"] = "-" if figures.median_delay is None else format_duration(figures.median_delay)
+        rows["faults' time in alarm"] = percent(figures.fault_time_in_alarm)
+        rows["false alarms"] = str(figures.false_alarms)
+        rows["other time in alarm"] = percent(figures.false_time_in_alarm)
+    rows["longest false alarm" if figures.faults else "longest alarm"] = format_duration(figures.longest_false_alarm)
+    rows["time with a missing sensor"] = percent(figures.time_missing)
+    rows["time with a stuck sensor"] = percent(figures.time_stuck)
+    return rows
+
+
+def _advice(figures: Figures) -> list[str]:
+    """Return warnings about figures that usually mean a wrong setup."""
+    warnings = []
+    if (figures.false_time_in_alarm or 0) > _TOO_MUCH:
+        warnings.append(
+            "much of the replay is in alarm. If the machines were healthy, the first part lacks some of their usual "
+            "states, such as a whole day. Pass a longer log, or raise --learn"
+        )
+    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _TOO_MUCH:
+        warnings.append(
+            "much of the replay has no score, because a sensor is missing or stuck. Leave it out with --channel, or "
+            "raise its `max_gap` in the description"
+        )
+    return warnings
+
+
 def _faults_within(log: MachineLog, alarm: Alarm) -> int:
     return sum(alarm.since < each.since <= alarm.before - log.series.period for each in faults_of(log))
 
@@ -170,7 +221,7 @@ def _worst_month(results: Array) -> float | None:
 
 
 def _aftermath(backtest: Backtest, log: MachineLog) -> float:
-    return _WINDOWS_AFTER * backtest.run.card.input_shape[0] * log.series.period
+    return _WINDOWS_AFTER * backtest.run.card.window * log.series.period
 
 
 def _between(results: Array, since: float, before: float) -> slice:

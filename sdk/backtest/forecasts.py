@@ -1,0 +1,101 @@
+"""Judge a forecaster by the readings that followed. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from fleetfed.sdk.backtest.playback import is_answered
+from fleetfed.sdk.backtest.replay import FLEET, Backtest, series_of
+from fleetfed.sdk.backtest.summary import Summary, Table, percent
+from fleetfed.sdk.backtest.timeline import format_duration
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.series import Series
+
+LAST_VALUE: Final = "last value"
+_RELATIVE: Final = "relative to the last value"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForecastFigures:
+    """The figures of one forecaster. Where it has published nothing, the last value counts as its forecast.
+
+    Attributes:
+        forecasts: the number of rows that are complete, and whose target is.
+        unanswered: the share of them without a forecast, from 0 to 1.
+        errors: each channel's mean absolute error, in its unit.
+        relative_error: the mean of the channels' errors, each divided by that of the last value. A channel that never
+            changes is left out. It is None if none changes.
+        machines: the same for each machine.
+    """
+
+    forecasts: int
+    unanswered: float
+    errors: dict[str, float]
+    relative_error: float | None
+    machines: dict[str, float | None]
+
+
+def summarize(backtest: Backtest) -> Summary:
+    """Compare the forecasters on the same rows. Raise `ConfigError` if no forecast's target is in the logs."""
+    series = series_of(backtest.run.card)
+    ahead = format_duration(series.horizon * series.period)
+    sums: dict[str, dict[str, Array]] = {kind: {} for kind in (*backtest.results, LAST_VALUE)}
+    unanswered, count = dict.fromkeys(sums, 0), 0
+    for name, log in backtest.logs.items():
+        rows = np.rint(backtest.results[FLEET][name]["time"] / series.period).astype(np.int64)
+        last, truth = log.grid.values(rows), log.grid.values(rows + series.horizon)
+        is_scored = np.isfinite(last - truth).all(axis=1) & (rows + series.horizon <= log.rows[-1])
+        last, truth = last[is_scored], truth[is_scored].astype(np.float64)
+        count += len(truth)
+        sums[LAST_VALUE][name] = np.abs(last - truth).sum(axis=0)
+        for kind, machines in backtest.results.items():
+            results = machines[name][is_scored]
+            has_forecast = is_answered(results)
+            sums[kind][name] = np.abs(np.where(has_forecast[:, None], results["forecast"], last) - truth).sum(axis=0)
+            unanswered[kind] += int(np.count_nonzero(~has_forecast))
+    if not count:
+        raise ConfigError(f"no replayed row has a reading {ahead} later. Pass a longer log, or lower --learn")
+    figures = {kind: _count(each, sums[LAST_VALUE], count, unanswered[kind], series) for kind, each in sums.items()}
+
+    title = f"The mean absolute error of {count} forecasts, {ahead} ahead:"
+    tables = [Table.of(title, {kind: _described(each, series) for kind, each in figures.items()})]
+    if len(backtest.logs) > 1:
+        cells = {kind: {name: _ratio(each) for name, each in figures[kind].machines.items()} for kind in figures}
+        tables.append(Table.of(f"The error of each machine, {_RELATIVE}:", cells))
+    warnings = []
+    if worse := [name for name, error in figures[FLEET].errors.items() if error >= figures[LAST_VALUE].errors[name]]:
+        warnings.append(f"the forecaster does not beat the last value for {', '.join(worse)}. Use that value instead")
+    return Summary(figures=figures, tables=tables, warnings=warnings)
+
+
+def _count(
+    sums: Mapping[str, Array], trivial: Mapping[str, Array], count: int, unanswered: int, series: Series
+) -> ForecastFigures:
+    """Return the figures from each machine's summed errors, and from those of the last value."""
+    total = np.sum(list(sums.values()), axis=0)
+    return ForecastFigures(
+        forecasts=count,
+        unanswered=unanswered / count,
+        errors=dict(zip(series.names, (total / count).tolist(), strict=True)),
+        relative_error=_relative(total, np.sum(list(trivial.values()), axis=0)),
+        machines={name: _relative(each, trivial[name]) for name, each in sums.items()},
+    )
+
+
+def _relative(errors: Array, trivial: Array) -> float | None:
+    changes = trivial > 0
+    return float(np.mean(errors[changes] / trivial[changes])) if changes.any() else None
+
+
+def _described(figures: ForecastFigures, series: Series) -> dict[str, str]:
+    rows = {name: f"{error:.4g} {series.units[name]}".rstrip() for name, error in figures.errors.items()}
+    return rows | {_RELATIVE: _ratio(figures.relative_error), "no forecast": percent(figures.unanswered)}
+
+
+def _ratio(value: float | None) -> str:
+    return "-" if value is None else f"{value:.3f}"

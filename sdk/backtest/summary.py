@@ -1,0 +1,45 @@
+"""What a backtest says about any kind of model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+
+class Table(NamedTuple):
+    """Figures as text. Each row begins with its name, which has no entry in ``columns``."""
+
+    title: str
+    columns: Sequence[str]
+    rows: list[list[str]]
+
+    @classmethod
+    def of(cls, title: str, columns: Mapping[str, Mapping[str, str]]) -> Table:
+        """Return the table with these cells by column and row. The first column decides which rows there are."""
+        names = next(iter(columns.values()))
+        return cls(
+            title, list(columns), [[name, *(each.get(name, "-") for each in columns.values())] for name in names]
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Summary:
+    """The fleet, compared with each machine alone and with a trivial baseline.
+
+    Attributes:
+        figures: a dataclass for each of those, by its name.
+        tables: the same for people.
+        remarks: sentences that explain the tables.
+        warnings: figures that call for an action.
+    """
+
+    figures: Mapping[str, Any]
+    tables: list[Table]
+    remarks: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def percent(share: float | None) -> str:
+    """Format a share from 0 to 1."""
+    return "-" if share is None else f"{100 * share:.1f} %"
