@@ -15,7 +15,7 @@ from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system import console
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import Metric, Score, missed_baselines
 
 
 @click.command(
@@ -76,4 +76,4 @@ def describe(row: RoundRow) -> list[str]:
     if drift := row.drift:
         distances = f"labels {drift.labels:.2f}, inputs {drift.inputs:.2f}"
         lines.append("; ".join([f"drift since release {drift.release}: {distances}", *drift.changes]))
-    return [*lines, *aborts.absences(row)]
+    return [*lines, *missed_baselines(row.metrics), *aborts.absences(row)]

@@ -42,9 +42,8 @@ from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
 from fleetfed.shared.wire.metric import (
     AGREEMENT,
-    BASELINE,
+    BASELINE_WARNINGS,
     COUNTED,
-    HOLDOUT_BASELINE,
     MONITOR,
     NOISE,
     UNCONFIRMED,
@@ -85,8 +84,7 @@ COLUMNS: Final = (
 _OPTIONAL: Final = (
     *(name for each in COUNTED for name in (each.value, each.of_holdout)),
     AGREEMENT,
-    BASELINE,
-    HOLDOUT_BASELINE,
+    *(name for each in BASELINE_WARNINGS for name in (each.of_baseline, each.of_holdout_baseline)),
     NOISE,
     UNCONFIRMED,
     MONITOR,
@@ -161,7 +159,7 @@ class Run:
     def warnings(self) -> list[str]:
         """What limited the updates in the last call of `simulate` or `Fleet.fit`, with the settings that lift it.
 
-        There is also a warning if a regression does not beat its trivial baseline in the end.
+        There is also a warning if the model does not beat its trivial baseline in the end.
         """
         rows = self.history[self.experiment.earlier if self.experiment else 0 :]
         limits = past_warnings([row["limits"] or () for row in rows if row["version"]])

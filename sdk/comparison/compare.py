@@ -21,9 +21,10 @@ from fleetfed.sdk.comparison.result import Comparison, Result
 from fleetfed.sdk.comparison.scoring import Evaluate, Scorer, make_scorer
 from fleetfed.sdk.data.sources import Data
 from fleetfed.shared.errors import ConfigError, RejectReason
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Training
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import Score
 
 RUN: Final = "FleetFed"
 INITIAL: Final = "initial model"
@@ -65,12 +66,18 @@ def compare(
         results |= {ALONE: trials.alone(), INITIAL: trials.initial}
     score = Score.of(results[RUN].metrics)
     if score is not None and score.baseline is not None:
-        trivial = "last value" if experiment.initial.card.output.forecasts else "mean"
-        results[trivial] = Result(metrics={Metric.ERROR.value: score.baseline})
+        trivial = _name_of_trivial(experiment.initial.card)
+        results[trivial] = Result(metrics={score.metric.value: score.baseline})
         if score.misses_baseline:
             trials.notes.append(f"The run's model does not beat the {trivial}.")
     title = f"After {len(rows)} round{'s' * (len(rows) > 1)}, on {examples}"
     return Comparison(rows=results, metric=trials.metric, title=title, notes=tuple(trials.notes))
+
+
+def _name_of_trivial(card: ModelCard) -> str:
+    if card.classes:
+        return "most frequent class"
+    return "last value" if card.output.forecasts else "mean"
 
 
 class _Trials:

@@ -27,7 +27,7 @@ class RoundFacts:
         metric: metric of the model.
         score: score of the version on the coordinator's validation set, or else of the previous version on the
             devices' held-out examples; None if there is neither.
-        baseline: error of a regression's trivial baseline on the same examples, or None.
+        baseline: score of the trivial baseline on the same examples, or None.
         participants: number of devices in the version.
         update_bytes: size of all their updates.
         patch_bytes: size of the patch.
@@ -96,10 +96,10 @@ class Report:
     """Content of ``report.json``; times in seconds, sizes in bytes.
 
     Attributes:
-        metric: metric of the model, which names the next two in the file: ``final_accuracy``, ``accuracy_by_round``.
+        metric: metric of the model, which replaces ``score`` in the file's names, as in ``final_accuracy``.
         final_score: score of the last version.
         score_by_round: score of each round that made a version.
-        baseline_error: the trivial baseline of ``final_score``. The file has it only for a regression.
+        baseline_score: the trivial baseline of ``final_score``. The file has it only if it is known.
         rounds: number of rounds that made a version.
         parameters: number of trainable values of the model.
         model_bytes: size of the .tflite.
@@ -122,7 +122,7 @@ class Report:
     metric: Metric
     final_score: float | None
     score_by_round: list[float]
-    baseline_error: float | None = None
+    baseline_score: float | None = None
     rounds: int
     devices: int
     gateways: int
@@ -164,8 +164,8 @@ class Report:
         """Return the content of the file as plain values."""
         table = {name.replace("score", self.metric): value for name, value in asdict(self).items()}
         del table["comparison"]
-        if self.baseline_error is None:
-            del table["baseline_error"]
+        if self.baseline_score is None:
+            del table[self.metric.of_baseline]
         return table | ({"comparison": self.comparison.to_json()} if self.comparison else {})
 
 
@@ -216,7 +216,7 @@ def build(
     return Report(
         final_score=scores[-1] if scores else None,
         score_by_round=scores,
-        baseline_error=baseline,
+        baseline_score=baseline,
         rounds=len(made),
         devices=len(devices),
         gateways=len(gateways),

@@ -25,6 +25,8 @@ def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[T
             site = sites[site_of[name]]
             site.bodies[name], site.seconds[name] = body, each.seconds[name]
             site.size += len(body)
+        for name, classes in each.classes.items():
+            sites[site_of[name]].classes[name] = classes
     return list(sites.values())
 
 

@@ -28,6 +28,7 @@ from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.units import unit_notes
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
+from fleetfed.shared.aggregate.baseline import majority_accuracy
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
@@ -37,6 +38,7 @@ from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
@@ -287,8 +289,20 @@ class SimulatedRounds:
             "training_loss": step.meta.training_loss,
             "bytes_down": len(step.patched.patch) * len(self.devices),
             **measure_agreement(run.model, run.card),
+            **_majority_baseline(results, step.meta),
             **metrics.row(metrics.of_devices(step.meta) | (validation.values if validation else {})),
         }
+
+
+def _majority_baseline(results: Sequence[TaskResult], meta: MetaSum) -> dict[str, float]:
+    """Return the accuracy of the fleet's most frequent class by its name, if all scored examples were counted."""
+    counted = {name: each.classes[name] for each in results for name in each.seconds if name in each.classes}
+    if not counted:
+        return {}
+    examples, shares = zip(*(counted[name] for name in sorted(counted)), strict=True)
+    if not 0 < sum(examples) == meta.holdout_examples:
+        return {}
+    return {Metric.ACCURACY.of_holdout_baseline: majority_accuracy(np.average(shares, axis=0, weights=examples))}
 
 
 @dataclass(frozen=True, slots=True)

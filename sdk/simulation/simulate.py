@@ -45,7 +45,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Robust
-from fleetfed.shared.wire.metric import BASELINE_WARNING, Best, Score
+from fleetfed.shared.wire.metric import BASELINE_WARNINGS, Best, Score
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
@@ -277,8 +277,9 @@ def simulate(
         if kept is not None:
             # After aborted rounds, the next call tries again: their cause may have been fixed.
             kept.store(run, finished=not run.history[-1]["reason"])
-    if BASELINE_WARNING in run.warnings:
-        warnings.warn(BASELINE_WARNING, stacklevel=2)
+    for warning in run.warnings:
+        if warning in BASELINE_WARNINGS.values():
+            warnings.warn(warning, stacklevel=2)
     return run
 
 

@@ -7,6 +7,7 @@ task can be repeated when its worker is lost.
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,6 +36,7 @@ from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.scaffold import own_variate
 from fleetfed.sdk.simulation.units import magnitudes
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
+from fleetfed.shared.aggregate.baseline import class_shares, has_majority
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
@@ -42,10 +44,13 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.counts import Numbers
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeclineReason, Plan
+
+_log = logging.getLogger(__name__)
 
 SITE: Final = "site"
 """The label that names a device's site."""
@@ -106,6 +111,7 @@ class TaskResult:
         reports: the meta words of each device in the sum that has a `SITE` label.
         notes: a remark on the data of each device that has one.
         magnitudes: the `magnitudes` of each new device's data.
+        classes: the number of each device's held-out examples, and their `class_shares`. No real device sends these.
     """
 
     words: bytes = b""
@@ -117,6 +123,7 @@ class TaskResult:
     reports: dict[str, Words] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    classes: dict[str, tuple[int, Numbers]] = field(default_factory=dict)
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
@@ -190,12 +197,15 @@ class _Workspace:
         )
         simulated = _SimulatedTrainer(trainer, device)
         try:
-            return make_update(simulated, job, lambda: False), simulated.variate
+            update = make_update(simulated, job, lambda: False)
         finally:
             # A wrong unit may be why the training failed.
             if device.is_new:
                 parts = data.at_hand(work.card) if work.trainer is None else None
                 result.magnitudes[device.id] = magnitudes(work.card, parts[0]) if parts else ()
+        if classes := simulated.holdout_classes(work.card):
+            result.classes[device.id] = classes
+        return update, simulated.variate
 
     @cached_property
     def _opened(self) -> tuple[Model, Floats]:
@@ -221,6 +231,20 @@ class _SimulatedTrainer:
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         return self.trainer.examples(card) if isinstance(self.trainer, ExampleSource) else None
+
+    def holdout_classes(self, card: ModelCard) -> tuple[int, Numbers] | None:
+        if not has_majority(card):
+            return None
+        try:
+            parts = self.examples(card)
+            if parts is None:
+                return None
+            _, holdout = parts
+            return len(holdout), class_shares(card, holdout)
+        # The user's own trainer may raise anything, or return anything.
+        except Exception:  # noqa: BLE001
+            _log.exception("counting the classes of device %s for the baseline failed", self.device.id)
+            return None
 
     def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
         return self.trainer.predict_holdout(task) if isinstance(self.trainer, PredictingTrainer) else iter(())

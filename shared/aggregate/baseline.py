@@ -1,4 +1,8 @@
-"""The trivial baseline of a regression: the last row for a forecaster, and otherwise the mean of the targets."""
+"""The trivial baselines that a model must beat.
+
+A classifier's baseline answers the most frequent class. A forecaster's repeats the last row, and that of another
+regression answers the mean of the targets.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.counts import Counts, Numbers
 from fleetfed.shared.model.scores import counted, last_row, score_examples
 from fleetfed.shared.wire.metric import Metric
 
@@ -37,6 +42,47 @@ def baseline_error(card: ModelCard, examples: Dataset, *, training: Dataset) -> 
         predicted = np.broadcast_to(guess, (len(x), *card.output.shape))
         total += float(score_examples(card, predicted, x, y).sum())
     return total / len(examples)
+
+
+def has_majority(card: ModelCard) -> bool:
+    """Return whether a model is judged by its accuracy, and its card describes the examples."""
+    return bool(card.inputs) and card.metric is Metric.ACCURACY
+
+
+def class_shares(card: ModelCard, data: Dataset) -> Numbers:
+    """Return each class's share of the targets that count, of shape (classes,).
+
+    For a multi-label model, the shape is (classes, 2): the shares of the targets without and with each class.
+    """
+    y = part_of(data.y, card.output.name)
+    # Only padding depends on the inputs, which are expensive to copy.
+    x = data.x if card.output.padding else y
+    targets = y[counted(card, card.output, x, y)]
+    if card.task is Task.MULTI_LABEL:
+        present = (targets > 0.5).sum(axis=0)
+        counts = np.stack([len(targets) - present, present], axis=1)
+    else:
+        counts = np.bincount(targets, minlength=card.classes)
+    return counts.astype(np.float64) / max(len(targets), 1)
+
+
+def majority_accuracy(shares: Numbers) -> float:
+    """Return the accuracy of always giving the most frequent answer, from `class_shares` or a mean of several."""
+    return float(shares.max(axis=-1).mean())
+
+
+def lead_over_majority(counts: Counts) -> float | None:
+    """Return the accuracy of counted predictions minus `majority_accuracy`; None without exact counts per class."""
+    cells = counts.cells
+    if counts.noise or not cells.any():
+        return None
+    if counts.query.has_matrix or counts.query.multi_label:
+        right = np.trace(cells, axis1=-2, axis2=-1)
+        actual = cells.sum(axis=-1)
+    else:
+        right = cells[:, 1, 1]
+        actual = cells[:, 1].sum(axis=-1)
+    return float((right.sum() - actual.max(axis=-1).sum()) / max(actual.sum(), 1))
 
 
 def _mean_target(card: ModelCard, data: Dataset) -> Array:

@@ -22,13 +22,8 @@ AGREEMENT: Final = "agreement"
 """Name of the share of held-out rehearsal examples on which a version gives the original file's answer."""
 CHANCE: Final = "chance"
 """Name of the accuracy of guessing. Only a published version whose trained head must beat it has this number."""
-BASELINE: Final = "baseline_error"
-"""Name of the error of a regression's trivial baseline on the validation set."""
-HOLDOUT_BASELINE: Final = f"{_HOLDOUT}{BASELINE}"
-BASELINE_WARNING: Final = (
-    "the model does not beat the trivial baseline (the last value for a forecaster, otherwise the mean). Train for "
-    "more rounds or on more data, or use the baseline instead. See docs/how-to/forecasts.md"
-)
+_ROUNDING: Final = 2**-16
+"""Devices report accuracies in this unit. A smaller lead over the baseline is a tie."""
 _ROUNDS_TO_LEARN: Final = 5
 
 
@@ -69,11 +64,32 @@ class Metric(StrEnum):
         """Its name where devices measured it on their held-out examples."""
         return f"{_HOLDOUT}{self}"
 
+    @property
+    def of_baseline(self) -> str:
+        """Its name for the trivial baseline on the validation set."""
+        return f"baseline_{self}"
+
+    @property
+    def of_holdout_baseline(self) -> str:
+        """Its name for the trivial baseline on the devices' held-out examples."""
+        return f"{_HOLDOUT}{self.of_baseline}"
+
 
 PER_CLASS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metric.AUC)
 """The metrics that each class has."""
 COUNTED: Final = (*PER_CLASS, Metric.PERPLEXITY)
 """The metrics that no model file computes. They follow from counts of predictions."""
+BASELINE_WARNINGS: Final = {
+    Metric.ACCURACY: (
+        "the model does not beat the trivial baseline (always answering the most frequent class). Train for more "
+        "rounds, or label more examples of the other classes. See docs/how-to/metrics.md"
+    ),
+    Metric.ERROR: (
+        "the model does not beat the trivial baseline (the last value for a forecaster, otherwise the mean). Train for "
+        "more rounds or on more data, or use the baseline instead. See docs/how-to/forecasts.md"
+    ),
+}
+"""The metrics that have a trivial baseline, each with the warning about a model that is no better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +101,7 @@ class Score:
         value: the measured value.
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
         confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
-        baseline: for an error, that of the trivial baseline on the same examples, if it is known.
+        baseline: the value of the trivial baseline on the same examples, if it is known.
     """
 
     metric: Metric
@@ -107,8 +123,8 @@ class Score:
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
                     score = cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
-                    baseline = metrics.get(HOLDOUT_BASELINE if held_out else BASELINE)
-                    if metric is Metric.ERROR and isinstance(baseline, float | int):
+                    baseline = metrics.get(metric.of_holdout_baseline if held_out else metric.of_baseline)
+                    if isinstance(baseline, float | int):
                         return replace(score, baseline=float(baseline))
                     return score
         return None
@@ -133,12 +149,18 @@ class Score:
     @property
     def misses_baseline(self) -> bool:
         """Whether there is a baseline, and the model is no better."""
-        return self.baseline is not None and not self.value < self.baseline
+        if self.baseline is None:
+            return False
+        if self.metric.lower_is_better:
+            return not self.value < self.baseline
+        return not self.value > self.baseline + _ROUNDING
 
     def __str__(self) -> str:
+        digits = ".4g" if self.metric.lower_is_better else ".4f"
+        text = f"{self.value:{digits}}"
         if self.baseline is not None:
-            return f"{self.value:.4g} (baseline {self.baseline:.4g})"
-        return f"{self.value:.4g}" if self.metric.lower_is_better else f"{self.value:.4f}"
+            text += f" (baseline {self.baseline:{digits}})"
+        return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,8 +204,13 @@ def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
     # A published model has a version that no round made, so it gets its own five rounds.
     if not all(latest - age in rounds for age in range(_ROUNDS_TO_LEARN)):
         return []
-    score = Score.of(rounds[latest], Metric.ERROR)
-    return [BASELINE_WARNING] if score is not None and score.misses_baseline else []
+    return missed_baselines(rounds[latest])
+
+
+def missed_baselines(metrics: Mapping[str, object]) -> list[str]:
+    """Return a warning if the accuracy or the error among these named numbers does not beat its baseline."""
+    scores = (Score.of(metrics, metric) for metric in BASELINE_WARNINGS)
+    return [BASELINE_WARNINGS[score.metric] for score in scores if score and score.misses_baseline]
 
 
 def worse_by(before: float, after: float, metric: Metric) -> float:

@@ -113,7 +113,14 @@ def test_compare_adds_the_baselines_to_the_report_and_plots_them(directory):
     report = json.loads(done.stdout)
     assert report == json.loads((directory / "fleet" / "report.json").read_text())
     rows = report["comparison"]["rows"]
-    assert list(rows) == ["FleetFed", "float32 FedAvg", "central", "each device alone", "initial model"]
+    assert list(rows) == [
+        "FleetFed",
+        "float32 FedAvg",
+        "central",
+        "each device alone",
+        "initial model",
+        "most frequent class",
+    ]
     assert rows["FleetFed"]["curve"][1:] == pytest.approx(report["accuracy_by_round"])
     assert rows["float32 FedAvg"]["curve"] == pytest.approx(rows["FleetFed"]["curve"], abs=0.05)
     assert (directory / "fleet" / "comparison.png").read_bytes().startswith(b"\x89PNG")

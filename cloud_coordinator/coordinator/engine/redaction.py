@@ -5,6 +5,7 @@ A device that pauses or drops out changes a total by exactly its own counts, and
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -12,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.training.drift import without_values
 from fleetfed.shared.control import replies
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.wire.metric import PER_CLASS
+from fleetfed.shared.wire.metric import PER_CLASS, Metric, Score
 
 _T = TypeVar("_T")
 _RATIOS: Final = frozenset(name for metric in PER_CLASS for name in (metric.value, metric.of_holdout))
@@ -65,7 +66,18 @@ def _changes(reply: object) -> dict[str, Any]:
 
 
 def _scores(metrics: Table) -> Table:
-    return {name: _score(name, value) for name, value in metrics.items() if name != "examples"}
+    scores = {name: _score(name, value) for name, value in metrics.items() if name != "examples"}
+    return scores | _rounded_baseline(metrics)
+
+
+def _rounded_baseline(metrics: Table) -> Table:
+    """Round the share of the devices' most frequent class away from the accuracy, so that readers warn correctly."""
+    accuracy = metrics.get(Metric.ACCURACY.of_holdout)
+    baseline = metrics.get(Metric.ACCURACY.of_holdout_baseline)
+    if accuracy is None or baseline is None:
+        return {}
+    to_integer = math.ceil if Score(Metric.ACCURACY, accuracy, baseline=baseline).misses_baseline else math.floor
+    return {Metric.ACCURACY.of_holdout_baseline: to_integer(baseline * 10**_DIGITS) / 10**_DIGITS}
 
 
 def _score(name: str, value: Any) -> Any:

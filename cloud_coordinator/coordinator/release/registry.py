@@ -211,7 +211,8 @@ class ModelRegistry:
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
         base = self.versions.recent[0]
-        merged = {name: value for name, value in base.metrics.items() if not metrics or name != UNCONFIRMED} | metrics
+        outdated = (UNCONFIRMED, Metric.ACCURACY.of_holdout_baseline) if metrics else ()
+        merged = {name: value for name, value in base.metrics.items() if name not in outdated} | metrics
         merged |= self.data_shift(metrics)
         self.versions.recent[0] = replace(base, metrics=merged)
         self.context.store.set_metrics(base.version, merged)

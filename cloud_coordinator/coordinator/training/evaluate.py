@@ -12,22 +12,27 @@ import numpy as np
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
 from fleetfed.shared.aggregate.absurd import without_absurd
-from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
+from fleetfed.shared.aggregate.baseline import (
+    baseline_error,
+    class_shares,
+    has_baseline,
+    has_majority,
+    majority_accuracy,
+)
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.errors import DataError
-from fleetfed.shared.model.arrays import part_of
-from fleetfed.shared.model.card import INFERENCE, ModelCard, Task
+from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.model.runtime import load_torch_module
-from fleetfed.shared.model.scores import counted, score_examples
+from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
-from fleetfed.shared.wire.metric import BASELINE, Metric
+from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 
@@ -61,7 +66,7 @@ class Evaluator:
     def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
         """Return a model file's mean metric, by its name, and mean loss; no loss for a file that only infers.
 
-        A regression also gets the error of its trivial baseline.
+        A classifier or a regression also gets the score of its trivial baseline.
 
         Raises:
             ConfigError: The validation set does not fit the model, or no TFLite runtime is installed.
@@ -119,14 +124,9 @@ class Evaluator:
     @property
     def chance(self) -> float:
         """Accuracy of always predicting the most frequent class; 0 for a model with another metric."""
-        y, card = self._data.y, self._card
-        if card is not None:
-            if card.metric is not Metric.ACCURACY:
-                return 0.0
-            y = part_of(y, card.output.name)
-            if card.task is Task.MULTI_LABEL:
-                return float(np.maximum(y.mean(axis=0), 1 - y.mean(axis=0)).mean())
-            y = y[counted(card, card.output, self._data.x, y)]
+        if self._card is not None:
+            return self._baseline.get(Metric.ACCURACY.of_baseline, 0.0)
+        y = self._data.y
         return float(np.unique(y, return_counts=True)[1].max(initial=0)) / max(y.size, 1)
 
     def _load(self, card: ModelCard | None) -> Dataset:
@@ -142,7 +142,11 @@ class Evaluator:
 
 
 def _baseline(card: ModelCard, data: Dataset) -> dict[str, float]:
-    return {BASELINE: baseline_error(card, data, training=data)} if has_baseline(card) else {}
+    if has_majority(card):
+        return {card.metric.of_baseline: majority_accuracy(class_shares(card, data))}
+    if has_baseline(card):
+        return {card.metric.of_baseline: baseline_error(card, data, training=data)}
+    return {}
 
 
 AnyEvaluator = Evaluator | CustomEvaluator

@@ -10,6 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sums import holdout_metrics
 from fleetfed.cloud_coordinator.coordinator.training.votes import trim
+from fleetfed.shared.aggregate.baseline import lead_over_majority
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
@@ -17,7 +18,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
-from fleetfed.shared.wire.metric import BASELINE, MONITOR, NOISE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import MONITOR, NOISE, UNCONFIRMED, Metric
 
 METRICS: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
@@ -80,6 +81,8 @@ class RunMetrics:
                 few = votes is not None and max(len(said), 1) < self.config.aggregation.minimum_sums
                 if metric is self.monitor and (few or total.noise > MOST_NOISE):
                     found[UNCONFIRMED] = 1.0
+        if total.per_class and self.card.metric is Metric.ACCURACY:
+            found |= _majority_baseline(meta)
         return found | ({NOISE: total.noise} if total.noise else {})
 
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
@@ -132,11 +135,22 @@ class RunMetrics:
         counted = self._measure(meta, fewest)
         means = {
             self.card.metric.value: meta.holdout_score,
-            BASELINE: meta.holdout_baseline,
+            self.card.metric.of_baseline: meta.holdout_baseline,
             Metric.LOSS.value: meta.holdout_loss,
         }
         known = {name: value for name, value in means.items() if value is not None}
         return replace(counted, version=version, values=known | counted.values)
+
+
+def _majority_baseline(meta: MetaSum) -> dict[str, float]:
+    """Return the baseline of the held-out accuracy by its name, if every device has counted its predictions."""
+    if meta.holdout_score is None or meta.counts is None or meta.counts.devices < meta.count:
+        return {}
+    lead = lead_over_majority(meta.counts)
+    if lead is None:
+        return {}
+    # Leveling and votes move the accuracy away from that of the counts. The baseline follows, so a tie stays a tie.
+    return {Metric.ACCURACY.of_holdout_baseline: min(max(meta.holdout_score - lead, 0.0), 1.0)}
 
 
 def stored_report(store: CoordinatorStore) -> MetricReport:

@@ -11,7 +11,7 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.aggregate.robust import FEWEST, RobustMean, times_median
 from fleetfed.shared.wire.messages import Robust
-from fleetfed.shared.wire.metric import HOLDOUT_BASELINE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric
 
 
 class RoundSum:
@@ -79,5 +79,5 @@ def holdout_metrics(meta: MetaSum, metric: Metric) -> dict[str, float]:
     if meta.holdout_score is None or meta.holdout_loss is None:
         return {}
     doubt = {UNCONFIRMED: 1.0} if Report.HOLDOUT in meta.unconfirmed else {}
-    baseline = {} if meta.holdout_baseline is None else {HOLDOUT_BASELINE: meta.holdout_baseline}
+    baseline = {} if meta.holdout_baseline is None else {metric.of_holdout_baseline: meta.holdout_baseline}
     return {metric.of_holdout: meta.holdout_score, "holdout_loss": meta.holdout_loss} | baseline | doubt

@@ -43,7 +43,7 @@ from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
-from fleetfed.shared.wire.metric import CHANCE, COUNTED
+from fleetfed.shared.wire.metric import CHANCE, COUNTED, Metric
 
 _log = logging.getLogger(__name__)
 
@@ -515,6 +515,10 @@ def manifest_of(
         patches=tuple(reversed(patches)),
         releases=releases,
         created=latest.created,
-        # Every device downloads the manifest, and none needs these.
-        metrics={name: value for name, value in latest.metrics.items() if name.removeprefix("holdout_") not in COUNTED},
+        metrics={name: value for name, value in latest.metrics.items() if not _is_from_class_counts(name)},
     )
+
+
+def _is_from_class_counts(name: str) -> bool:
+    """Return whether a metric follows from class counts. Every device downloads the manifest, and none needs these."""
+    return name.removeprefix("holdout_") in (*COUNTED, Metric.ACCURACY.of_baseline)

@@ -1,4 +1,4 @@
-"""A regression's error comes with that of a trivial baseline."""
+"""A model's score comes with that of a trivial baseline."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from fleetfed_testing.deployed import imported, perceptron
 from fleetfed_testing.small_models import with_output
 
 import fleetfed
-from fleetfed.shared.aggregate.baseline import baseline_error
+from fleetfed.shared.aggregate.baseline import baseline_error, class_shares, lead_over_majority, majority_accuracy
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.card import Input
+from fleetfed.shared.model.card import Input, Task
+from fleetfed.shared.model.counts import Counts, count_predictions, count_query
 from fleetfed.shared.wire.analytics import AnalyticsQuery
-from fleetfed.shared.wire.metric import BASELINE_WARNING, Metric, baseline_warnings
+from fleetfed.shared.wire.metric import BASELINE_WARNINGS, Metric, Score, baseline_warnings
 
 LAYOUT = MetaLayout((), metric=Metric.ERROR, analytics=AnalyticsQuery(baseline=True))
 X = np.random.default_rng(0).normal(size=(3, 200, 3)).astype(np.float32)
@@ -25,6 +26,12 @@ DEVICES = [(x, np.sign(x[:, 0]) * 0.5 + 3) for x in X]
 @pytest.fixture(scope="module")
 def regression():
     built = imported(perceptron(3, 1), task="regression")
+    return fleetfed.Run(model=built.data, card=built.card)
+
+
+@pytest.fixture(scope="module")
+def classifier():
+    built = imported(perceptron(3, 2), task="classification")
     return fleetfed.Run(model=built.data, card=built.card)
 
 
@@ -78,7 +85,9 @@ def test_a_simulation_shows_the_baseline_and_warns_until_the_model_beats_it(regr
     comparison = run.compare(progress=False)
     assert comparison.rows["mean"].metrics == {"error": last["baseline_error"]}
     assert "does not beat the mean" in str(comparison)
-    assert BASELINE_WARNING not in fleetfed.simulate(regression, DEVICES, 20, learning_rate=0.02).warnings
+    assert (
+        BASELINE_WARNINGS[Metric.ERROR] not in fleetfed.simulate(regression, DEVICES, 20, learning_rate=0.02).warnings
+    )
 
 
 @pytest.mark.filterwarnings("ignore:round 1")
@@ -87,3 +96,56 @@ def test_under_differential_privacy_only_the_validation_set_has_a_baseline(regre
     (row,) = fleetfed.simulate(regression, DEVICES, 1, validation=DEVICES[0], privacy=privacy).history
     assert "baseline_error" in row
     assert "holdout_baseline_error" not in row
+
+
+def one_class_each(*, signal):
+    """Return four devices with class 0 and one with class 1, whose inputs are smaller by ``signal``."""
+    return [(X[0] / 100 + 1 - signal * label, np.full(200, label)) for label in (0, 0, 0, 0, 1)]
+
+
+def classify(classifier, devices, rounds, **settings):
+    return fleetfed.simulate(classifier, devices, rounds, allow_low_score=True, **settings)
+
+
+def test_a_classifier_that_always_answers_the_fleets_most_frequent_class_causes_a_warning(classifier, capsys):
+    with pytest.warns(UserWarning, match="most frequent class"):
+        run = classify(classifier, one_class_each(signal=0), 5)
+    assert "held-out accuracy 0.8000 (baseline 0.8000)" in capsys.readouterr().out
+    assert "does not beat the most frequent class" in str(run.compare(progress=False))
+
+
+def test_a_classifier_that_finds_the_rare_class_causes_no_warning(classifier):
+    run = classify(classifier, one_class_each(signal=2), 12)
+    assert BASELINE_WARNINGS[Metric.ACCURACY] not in run.warnings
+
+
+@pytest.mark.parametrize("settings", [{}, {"metrics": ["recall"]}, {"mode": "plain", "robust": "median"}])
+def test_validation_set_and_held_out_examples_each_have_their_own_most_frequent_class(classifier, settings):
+    validation = (X[0, :10], np.array([0] * 3 + [1] * 7))
+    (row,) = classify(classifier, one_class_each(signal=0), 1, validation=validation, **settings).history
+    assert (row["baseline_accuracy"], row["holdout_baseline_accuracy"]) == pytest.approx((0.7, 0.8))
+
+
+@pytest.mark.parametrize(("accuracy", "misses"), [(0.7, True), (0.8, True), (0.800001, True), (0.801, False)])
+def test_an_accuracy_must_beat_the_baseline_by_more_than_a_rounding_error(accuracy, misses):
+    assert Score(Metric.ACCURACY, accuracy, baseline=0.8).misses_baseline == misses
+
+
+@pytest.mark.parametrize(
+    ("output", "y", "expected"),
+    [
+        ({}, [0, 1, 1, 1], 0.75),
+        ({"shape": (40,), "classes": 40}, [0, 7, 39, 39], 0.5),
+        ({"ignore_class": -1}, [-1, -1, -1, 0, 1], 0.5),
+        ({"task": Task.MULTI_LABEL}, [[1, 0], [1, 0], [1, 0], [0, 0]], 0.875),
+    ],
+)
+def test_labels_and_exact_counts_give_the_same_baseline(classifier, output, y, expected):
+    card = with_output(classifier.card, **output)
+    data = Dataset(X[0, : len(y)], np.array(y))
+    assert majority_accuracy(class_shares(card, data)) == expected
+    perfect = data.y if card.task is Task.MULTI_LABEL else np.eye(card.classes)[y]
+    query = count_query(card, [Metric.RECALL])
+    counts = Counts(query, count_predictions(query, card, perfect.astype(np.float32), data.x, data.y))
+    assert lead_over_majority(counts) == 1 - expected
+    assert lead_over_majority(replace(counts, noise=0.1)) is None

@@ -19,7 +19,7 @@ function scoreFigure() {
   if (!latest) return earlierScoreFigure();
   const name = capital(latest.metric);
   if (!isComparable(latest, before)) {
-    return figure(name, scoreText(latest), "of the latest version");
+    return figure(name, valueText(latest), "of the latest version", baselineText(latest));
   }
   const step = latest.value - before.value;
   const better = isFraction(latest.metric) ? step >= 0 : step <= 0;
@@ -27,7 +27,7 @@ function scoreFigure() {
     ? `${Math.abs(100 * step).toFixed(1)} points`
     : Math.abs(step).toPrecision(2);
   const arrow = element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);
-  return figure(name, scoreText(latest), arrow, " since the previous version");
+  return figure(name, valueText(latest), arrow, " since the previous version", baselineText(latest));
 }
 
 /** Without a validation set, a version gets its score only in the next round. */
@@ -38,10 +38,11 @@ function earlierScoreFigure() {
   const released = scored.find((each) => each.version === releaseIn("active")?.version);
   const score = scoreOf((released ?? latest).metrics);
   let source = released ? `of the release, version ${released.version}` : `of version ${latest.version}`;
+  source += baselineText(score);
   if (released && released !== latest) {
     source += `; version ${latest.version} has ${scoreText(scoreOf(latest.metrics))}`;
   }
-  return figure(capital(score.metric), scoreText(score), source);
+  return figure(capital(score.metric), valueText(score), source);
 }
 
 function devicesFigure() {

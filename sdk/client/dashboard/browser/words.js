@@ -54,7 +54,7 @@ function scoreOn(named, heldOut) {
   const monitor = named.monitor ?? shown.settings?.monitor;
   for (const metric of [monitor, "accuracy", "error", "loss"].filter(Boolean)) {
     const value = named[heldOut ? `holdout_${metric}` : metric];
-    const baseline = metric === "error" ? named[heldOut ? "holdout_baseline_error" : "baseline_error"] : null;
+    const baseline = named[heldOut ? `holdout_baseline_${metric}` : `baseline_${metric}`];
     if (typeof value === "number") return { metric, value, heldOut, baseline };
   }
   return null;
@@ -63,12 +63,14 @@ function scoreOn(named, heldOut) {
 /** Whether two scores measure the same thing on the same examples. */
 const isComparable = (one, other) => one && one.metric === other?.metric && one.heldOut === other.heldOut;
 
-const scoreText = (score, digits = 1) => {
-  if (!score) return "–";
-  const baseline = typeof score.baseline === "number" ? ` (baseline ${+score.baseline.toPrecision(4)})` : "";
-  return isFraction(score.metric)
-    ? `${(100 * score.value).toFixed(digits)} %`
-    : `${+score.value.toPrecision(4)}${baseline}`;
-};
+function valueText({ metric, value }, digits = 1) {
+  if (isFraction(metric)) return `${(100 * value).toFixed(digits)} %`;
+  return `${+value.toPrecision(4)}`;
+}
+
+const baselineText = (score, digits = 1) =>
+  typeof score.baseline === "number" ? ` (baseline ${valueText({ ...score, value: score.baseline }, digits)})` : "";
+
+const scoreText = (score, digits = 1) => (score ? valueText(score, digits) + baselineText(score, digits) : "–");
 
 const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -42,7 +42,8 @@ def test_inference_only_export_has_the_accuracy_of_its_source(tmp_path: Path) ->
     it = evaluator(tmp_path, x, np.arange(40) % MODEL.card.classes)
     small = make_inference_file(MODEL.data)
     assert it.evaluate(small, inference_card(small, MODEL.card)) == {
-        "accuracy": pytest.approx(it.evaluate(MODEL.data, MODEL.card)["accuracy"])
+        "baseline_accuracy": 0.1,
+        "accuracy": pytest.approx(it.evaluate(MODEL.data, MODEL.card)["accuracy"]),
     }
 
 

@@ -18,7 +18,7 @@ from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import Metric, missed_baselines
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
 
@@ -49,6 +49,31 @@ async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -
     await play(world, north, 0.85)
     await world.restart()
     assert (world.state(), named(world)) == (State.FINISHED, [4])
+    await world.close()
+
+
+@pytest.mark.parametrize(("found", "public"), [(0, 0.9), (1, 0.89)])
+async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
+    tmp_path: Path, found: int, public: float
+) -> None:
+    world, north = await started(tmp_path, every=1)
+    matrix = np.zeros((5, 5))
+    matrix[:2, :2] = [[899, 0], [101 - found, found]]
+    north.answers = {"counts": (1000.0, 0.0, *matrix.ravel().tolist())}
+    north.correct = 9
+    await world.ask(Command.ROUND_START, rounds=5, metrics=["recall"])
+    for _ in range(5):
+        await world.run_round(north)
+    status = (await world.ask(Command.ROUND_STATUS)).result
+    assert status["history"][-1]["holdout_baseline_accuracy"] == pytest.approx(0.9 - found / 1000)
+    assert ("most frequent class" in str(status["warnings"])) == (not found)
+    published = world.coordinator.status.current().history[-1]
+    assert published["holdout_baseline_accuracy"] == public
+    assert bool(missed_baselines(published)) == (not found)
+    await world.ask(Command.ROUND_EVALUATE)
+    await world.run_round(north)
+    await world.restart()
+    assert "holdout_baseline_accuracy" not in world.manifest().metrics
     await world.close()
 
 
