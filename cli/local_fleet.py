@@ -164,7 +164,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
     """Return the lines that summarize a run."""
     score: Score | str = "-"
     if report.final_score is not None:
-        score = Score(report.metric, report.final_score, baseline=report.baseline_score)
+        score = Score(report.metric, report.final_score, baseline=report.baseline_score, in_percent=report.in_percent)
     float32 = 4 * report.parameters
     released = directory / min(report.device_model_sha256) / "state" / "release"
     width = max(len(step) for step, _ in next_steps)

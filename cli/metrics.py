@@ -14,7 +14,7 @@ from fleetfed.cli.control import connected, control_options
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.system import console
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import IN_PERCENT, Metric
 
 metric_option = partial(click.option, type=click.Choice([each.value for each in Metric]))
 """Add an option whose value is the name of a metric."""
@@ -49,7 +49,9 @@ def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool
 
 
 def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool) -> None:
-    values = ", ".join(f"{name} {value:.4g}" for name, value in found.values.items())
+    values = ", ".join(f"{name} {value:.4g}" for name, value in found.values.items() if name != IN_PERCENT)
+    if IN_PERCENT in found.values:
+        values += " (errors in % of range)"
     noise = f" (DP noise: {found.noise:.1%} of all counts)" if found.noise else ""
     console.print_lines(f"version {found.version} on {source}: {values}{noise}")
     if classes := found.by_class(names):

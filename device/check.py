@@ -171,8 +171,10 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
         raise ConfigError(f"the trial training step failed: {error}") from error
     yield f"training   {trained.steps} step on {trained.seen} examples, loss {trained.training_loss:.4f}"
     if trained.holdout_examples:
-        score = f"{card.metric} {Score(card.metric, trained.holdout_score, baseline=measure_baseline(trainer, card))}"
-        yield f"holdout    {score} on {trained.holdout_examples} examples, loss {trained.holdout_loss:.4f}"
+        baseline = measure_baseline(trainer, card)
+        score = Score(card.metric, trained.holdout_score, baseline=baseline, in_percent=card.has_error_in_percent)
+        examples = f"{trained.holdout_examples} examples"
+        yield f"holdout    {card.metric} {score} on {examples}, loss {trained.holdout_loss:.4f}"
     yield _describe_update(trained, card)
 
 

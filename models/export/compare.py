@@ -45,7 +45,7 @@ class Comparison:
         """Return the accuracy or the error of the main output.
 
         Exported files cannot compute a custom loss. For such a model, the error is the distance from the outputs of the
-        first file that was scored. Set ``standardized`` for a file from `make_integer_file`. Errors are in raw units.
+        first file that was scored. Set ``standardized`` for a file from `make_integer_file`. Outputs are scaled back.
         """
         card = self._card
         outputs = predict(file, standardize(self.x, card) if standardized else self.x)
@@ -59,7 +59,8 @@ class Comparison:
         card = self._card
         main = part_of(outputs, card.output.name)
         if card.task not in (Task.CUSTOM, Task.NONE):
-            return Score(Metric.for_classes(card.classes), float(score_examples(card, outputs, self.x, self._y).mean()))
+            mean = float(score_examples(card, outputs, self.x, self._y).mean())
+            return Score(Metric.for_classes(card.classes), mean, in_percent=card.has_error_in_percent)
         self._first = main if self._first is None else self._first
         return Score(Metric.ERROR, float(np.abs(main - self._first).mean()))
 

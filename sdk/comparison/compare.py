@@ -70,6 +70,8 @@ def compare(
         results[trivial] = Result(metrics={score.metric.value: score.baseline})
         if score.misses_baseline:
             trials.notes.append(f"The run's model does not beat the {trivial}.")
+    if score is not None and score.in_percent:
+        trials.notes.append("Errors are in percent of each channel's range.")
     title = f"After {len(rows)} round{'s' * (len(rows) > 1)}, on {examples}"
     return Comparison(rows=results, metric=trials.metric, title=title, notes=tuple(trials.notes))
 

@@ -28,6 +28,8 @@ class Screen:
         before, self._last = self._last, facts
         baseline = [] if facts.baseline is None else [Score(facts.metric, facts.baseline)]
         if before is None or (before.baseline is None) != (facts.baseline is None):
+            if facts.in_percent:
+                self.say("Errors are in percent of each channel's range.")
             self._row(
                 "round", facts.metric, *(["baseline"] if baseline else []), "participants", "up", "down", "seconds"
             )

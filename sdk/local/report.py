@@ -28,6 +28,7 @@ class RoundFacts:
         score: score of the version on the coordinator's validation set, or else of the previous version on the
             devices' held-out examples; None if there is neither.
         baseline: score of the trivial baseline on the same examples, or None.
+        in_percent: as in `Score`.
         participants: number of devices in the version.
         update_bytes: size of all their updates.
         patch_bytes: size of the patch.
@@ -41,6 +42,7 @@ class RoundFacts:
     metric: Metric
     score: float | None
     baseline: float | None = None
+    in_percent: bool = False
     participants: int
     update_bytes: int
     patch_bytes: int
@@ -65,6 +67,7 @@ def facts(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0
         metric=metric,
         score=score.value if score else None,
         baseline=score.baseline if score else None,
+        in_percent=score is not None and score.in_percent,
         participants=row.contributors,
         update_bytes=row.update_bytes_total,
         patch_bytes=row.patch_bytes,
@@ -100,6 +103,7 @@ class Report:
         final_score: score of the last version.
         score_by_round: score of each round that made a version.
         baseline_score: the trivial baseline of ``final_score``. The file has it only if it is known.
+        in_percent: as in `Score`.
         rounds: number of rounds that made a version.
         parameters: number of trainable values of the model.
         model_bytes: size of the .tflite.
@@ -123,6 +127,7 @@ class Report:
     final_score: float | None
     score_by_round: list[float]
     baseline_score: float | None = None
+    in_percent: bool = False
     rounds: int
     devices: int
     gateways: int
@@ -217,6 +222,7 @@ def build(
         final_score=scores[-1] if scores else None,
         score_by_round=scores,
         baseline_score=baseline,
+        in_percent=any(each.in_percent for each in made),
         rounds=len(made),
         devices=len(devices),
         gateways=len(gateways),

@@ -410,6 +410,11 @@ class ModelCard:
         return self.output.autoencodes or self.task is Task.RECONSTRUCTION
 
     @property
+    def has_error_in_percent(self) -> bool:
+        """Whether the error is in percent of each channel's range. A forecaster's channels have no common unit."""
+        return self.series is not None and self.series.horizon > 0 and self.metric is Metric.ERROR
+
+    @property
     def is_detector(self) -> bool:
         """Whether the only output reconstructs the only input. With a custom loss, it may hold something else."""
         sizes = [math.prod(each.shape) for each in self.inputs]

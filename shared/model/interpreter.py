@@ -27,6 +27,7 @@ from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import split_weights
 from fleetfed.shared.model.tensors import map_file
 
@@ -168,7 +169,12 @@ class Model:
             result = self._run("evaluate", **batch.feeds)
             steps = float(result.get("count", batch.examples)) / batch.examples
             parts.append(Evaluation(float(result["loss"]), float(result["score"]), batch.examples, steps))
-        return Evaluation.total(parts)
+        total = Evaluation.total(parts)
+        if self.card.has_error_in_percent and len(x):
+            # Only the card knows the ranges. The file's own score adds up the channels' units.
+            errors = score_examples(self.card, self.infer(x, chunk=chunk), x, y)
+            return total._replace(score_sum=float(errors.sum()))
+        return total
 
     def infer(self, x: Array, *, chunk: int = 0) -> Array:
         """Return the model's output for every example: probabilities if the card specifies them.

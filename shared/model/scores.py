@@ -104,6 +104,7 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
 
     This is for inference-only files. Trainable ones have an ``evaluate`` signature. The arguments are those of
     `compared`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.
+    See `ModelCard.has_error_in_percent` for an error's unit.
     """
     output, predicted, target, counts = next(
         each for each in compared(card, outputs, x, y) if each.output is card.output
@@ -115,6 +116,8 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
             each = answers_of(output, predicted) == (target > 0.5)
         case _:
             each = np.abs(predicted - target)
+    if card.series and card.has_error_in_percent:
+        each = 100 * each / np.ptp([channel.range for channel in card.series.channels], axis=1)
     counts = counts.reshape(len(x), -1)
     steps = each.reshape(*counts.shape, -1).mean(axis=2, dtype=np.float64)
     means: NDArray[np.float64] = (steps * counts).sum(axis=1) / np.maximum(counts.sum(axis=1), 1)

@@ -22,6 +22,9 @@ AGREEMENT: Final = "agreement"
 """Name of the share of held-out rehearsal examples on which a version gives the original file's answer."""
 CHANCE: Final = "chance"
 """Name of the accuracy of guessing. Only a published version whose trained head must beat it has this number."""
+IN_PERCENT: Final = "error_in_percent"
+"""Name of a number that is 1 if the validation set's error is in percent of the channels' ranges, and else missing."""
+HOLDOUT_IN_PERCENT: Final = f"{_HOLDOUT}{IN_PERCENT}"
 _ROUNDING: Final = 2**-16
 """Devices report accuracies in this unit. A smaller lead over the baseline is a tie."""
 _ROUNDS_TO_LEARN: Final = 5
@@ -33,7 +36,7 @@ class Metric(StrEnum):
     ACCURACY = "accuracy"
     """Part of the classes that are right, 0 to 1; higher is better."""
     ERROR = "error"
-    """Mean absolute difference between output and target, in the target's unit; lower is better."""
+    """Mean absolute difference between output and target, in the target's unit unless `IN_PERCENT`; lower is better."""
     LOSS = "loss"
     """The loss that training lowers. It judges a model that has a custom loss or several outputs."""
     PRECISION = "precision"
@@ -102,6 +105,7 @@ class Score:
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
         confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
         baseline: the value of the trivial baseline on the same examples, if it is known.
+        in_percent: whether both are errors in percent of the channels' ranges.
     """
 
     metric: Metric
@@ -109,6 +113,7 @@ class Score:
     held_out: bool = False
     confirmed: bool = True
     baseline: float | None = field(default=None, metadata=SPARSE)
+    in_percent: bool = field(default=False, metadata=SPARSE)
 
     @classmethod
     def of(cls, metrics: Mapping[str, object], monitor: Metric | None = None) -> Self | None:
@@ -122,12 +127,18 @@ class Score:
             for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
-                    score = cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
-                    baseline = metrics.get(metric.of_holdout_baseline if held_out else metric.of_baseline)
-                    if isinstance(baseline, float | int):
-                        return replace(score, baseline=float(baseline))
-                    return score
+                    return cls(metric, float(value), held_out)._with_details(metrics)
         return None
+
+    def _with_details(self, metrics: Mapping[str, object]) -> Self:
+        prefix = _HOLDOUT if self.held_out else ""
+        baseline = metrics.get(prefix + self.metric.of_baseline)
+        return replace(
+            self,
+            confirmed=not (self.held_out and metrics.get(UNCONFIRMED)),
+            baseline=float(baseline) if isinstance(baseline, float | int) else None,
+            in_percent=self.metric is Metric.ERROR and bool(metrics.get(prefix + IN_PERCENT)),
+        )
 
     @classmethod
     def series(cls, rows: Iterable[Mapping[str, object]], monitor: Metric | None = None) -> list[Self | None]:
@@ -158,6 +169,8 @@ class Score:
     def __str__(self) -> str:
         digits = ".4g" if self.metric.lower_is_better else ".4f"
         text = f"{self.value:{digits}}"
+        if self.in_percent:
+            text += " % of range"
         if self.baseline is not None:
             text += f" (baseline {self.baseline:{digits}})"
         return text

@@ -18,7 +18,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
-from fleetfed.shared.wire.metric import MONITOR, NOISE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import HOLDOUT_IN_PERCENT, IN_PERCENT, MONITOR, NOISE, UNCONFIRMED, Metric
 
 METRICS: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
@@ -83,6 +83,8 @@ class RunMetrics:
                     found[UNCONFIRMED] = 1.0
         if total.per_class and self.card.metric is Metric.ACCURACY:
             found |= _majority_baseline(meta)
+        if found and self.card.has_error_in_percent:
+            found[HOLDOUT_IN_PERCENT] = 1.0
         return found | ({NOISE: total.noise} if total.noise else {})
 
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
@@ -108,6 +110,8 @@ class RunMetrics:
         """
         cohort = self.config.aggregation.site_metrics_minimum
         holdout = self._holdout(version, meta, self.config.aggregation.minimum_cohort)
+        if holdout.values and self.card.has_error_in_percent:
+            holdout = replace(holdout, values=holdout.values | {IN_PERCENT: 1.0})
         measured = {}
         for site in sorted(sites):
             if sites[site].count < cohort:

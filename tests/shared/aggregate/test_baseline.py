@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from fleetfed_testing import pumps
 from fleetfed_testing.deployed import imported, perceptron
 from fleetfed_testing.small_models import with_output
 
 import fleetfed
+from fleetfed.sdk.models import as_run
 from fleetfed.shared.aggregate.baseline import baseline_error, class_shares, lead_over_majority, majority_accuracy
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout
 from fleetfed.shared.data.dataset import Dataset
@@ -98,6 +100,23 @@ def test_under_differential_privacy_only_the_validation_set_has_a_baseline(regre
     assert "holdout_baseline_error" not in row
 
 
+@pytest.mark.parametrize("factor", [1e-7, 1, 1e9])
+def test_a_forecasters_error_is_in_percent_of_the_ranges_whatever_a_channels_unit(tmp_path, capsys, factor):
+    description = pumps.describe(tmp_path, "forecaster")
+    description.write_text(description.read_text().replace("300", str(300 * factor)))
+    start = as_run(description)
+    ranges = np.array([300 * factor, 40], np.float32)
+    x = np.tile(ranges * np.linspace(0.4, 0.6, 50, dtype=np.float32)[:, None, None], (start.card.input_shape[0], 1))
+    y = x[:, -1] + ranges * np.array([0.01, 0.05], np.float32)
+    run = fleetfed.simulate(start, [(x, y)] * 3, 2, validation=(x, y))
+    first, last = run.history
+    assert (last["baseline_error"], last["holdout_baseline_error"]) == pytest.approx((3, 3), rel=1e-4)
+    assert last["error"] == pytest.approx(100 * np.abs((run.predict(x) - y) / ranges).mean(), rel=1e-4)
+    assert last["holdout_error"] == pytest.approx(first["error"], rel=0.01)
+    assert " % of range (baseline 3)" in capsys.readouterr().out
+    assert last["holdout_error_in_percent"]
+
+
 def one_class_each(*, signal):
     """Return four devices with class 0 and one with class 1, whose inputs are smaller by ``signal``."""
     return [(X[0] / 100 + 1 - signal * label, np.full(200, label)) for label in (0, 0, 0, 0, 1)]
@@ -146,6 +165,7 @@ def test_labels_and_exact_counts_give_the_same_baseline(classifier, output, y, e
     assert majority_accuracy(class_shares(card, data)) == expected
     perfect = data.y if card.task is Task.MULTI_LABEL else np.eye(card.classes)[y]
     query = count_query(card, [Metric.RECALL])
+    assert query is not None
     counts = Counts(query, count_predictions(query, card, perfect.astype(np.float32), data.x, data.y))
     assert lead_over_majority(counts) == 1 - expected
     assert lead_over_majority(replace(counts, noise=0.1)) is None

@@ -159,7 +159,7 @@ function scoreCurve(chart) {
   return [
     trace("score", points),
     shape("circle", { class: "score", cx: left, cy: top, r: 4.5 }),
-    shape("text", { class: "last", x: left + 9, y: top + 4 }, valueText(last)),
+    shape("text", { class: "last", x: left + 9, y: top + 4 }, valueText({ ...last, inPercent: false })),
   ];
 }
 

@@ -53,9 +53,11 @@ const scoreOf = (named) => {
 function scoreOn(named, heldOut) {
   const monitor = named.monitor ?? shown.settings?.monitor;
   for (const metric of [monitor, "accuracy", "error", "loss"].filter(Boolean)) {
-    const value = named[heldOut ? `holdout_${metric}` : metric];
-    const baseline = named[heldOut ? `holdout_baseline_${metric}` : `baseline_${metric}`];
-    if (typeof value === "number") return { metric, value, heldOut, baseline };
+    const prefix = heldOut ? "holdout_" : "";
+    const value = named[prefix + metric];
+    const baseline = named[`${prefix}baseline_${metric}`];
+    const inPercent = Boolean(named[`${prefix}${metric}_in_percent`]);
+    if (typeof value === "number") return { metric, value, heldOut, baseline, inPercent };
   }
   return null;
 }
@@ -63,9 +65,9 @@ function scoreOn(named, heldOut) {
 /** Whether two scores measure the same thing on the same examples. */
 const isComparable = (one, other) => one && one.metric === other?.metric && one.heldOut === other.heldOut;
 
-function valueText({ metric, value }, digits = 1) {
+function valueText({ metric, value, inPercent }, digits = 1) {
   if (isFraction(metric)) return `${(100 * value).toFixed(digits)} %`;
-  return `${+value.toPrecision(4)}`;
+  return `${+value.toPrecision(4)}${inPercent ? " % of range" : ""}`;
 }
 
 const baselineText = (score, digits = 1) =>
