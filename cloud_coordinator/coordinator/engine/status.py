@@ -23,6 +23,7 @@ from fleetfed.shared.audit.log import AuditLog
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
+from fleetfed.shared.errors import ConfigError, DataProblem, StorageError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import ShortSite, Status
@@ -32,6 +33,10 @@ _WATCHED: Final = 12
 """Number of rounds in the published status, which every subscriber gets at every change."""
 _STATUS_EVERY: Final = 500
 """Milliseconds between two statuses that differ in a round's progress alone."""
+_ADD_LABELS: Final = (
+    "a classifier trains only on labeled readings, so label a stretch on more devices. One of normal operation is "
+    "enough (docs/how-to/sensors.md#label-a-stretch). `fleetfed-device status` shows what a device lacks"
+)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -86,7 +91,7 @@ class StatusPublisher:
             expected=progress.expected,
             deadline=machine.round.expires if machine.round is not None else 0,
             history=tuple(map(published_row, tuple(self.history)[-_WATCHED:])),
-            waiting_for=(self.problem() or what_is_missing(machine, self.fleet))[:2000],
+            waiting_for=self._waiting_for()[:2000],
             # A gateway's device count may still name members that it waited for when the round closed.
             missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),
             next_round=machine.next_round,
@@ -96,6 +101,24 @@ class StatusPublisher:
             pausing=machine.round is not None and machine.run.desired_state is DesiredState.PAUSE,
             audit=self.audit.anchor.decode(),
         )
+
+    def _waiting_for(self) -> str:
+        reasons = [self.problem() or what_is_missing(self.machine, self.fleet)]
+        if self.machine.state is State.WAITING and (reasons[0] or self.short_sites()) and self._may_lack_labels():
+            reasons.append(_ADD_LABELS)
+        return "; ".join(filter(None, reasons))
+
+    def _may_lack_labels(self) -> bool:
+        """Return whether devices have no examples for a classifier of readings. They do not report the cause."""
+        latest = self.versions.latest
+        if latest is None or self.fleet.problems().keys().isdisjoint((DataProblem.MISSING, DataProblem.UNFIT)):
+            return False
+        try:
+            card = self.versions.card(latest)
+        except (ConfigError, StorageError):
+            # Planning a round reports this. The status must still be published.
+            return False
+        return card.series is not None and card.classes > 0
 
     def problem(self) -> str:
         """Return the problem that blocks a round from opening or ending and needs an operator, or an empty string."""

@@ -325,4 +325,16 @@ def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, ca
     seconds = (card.window + card.series.horizon) * card.series.period
     condition = "within one label" if card.classes else "without an alarm or a fault"
     where = config.path or "the stored readings"
-    return f"{where}: there is no complete window yet. That takes {seconds:g} s of all channels, {condition}"
+    problem = f"{where}: there is no complete window yet. That takes {seconds:g} s of all channels, {condition}"
+    return f"{problem}. {_how_to_label(config, card)}" if card.classes else problem
+
+
+def _how_to_label(config: DataConfig, card: ModelCard) -> str:
+    example = card.class_names[card.normal_class or 0] if card.class_names else "0"
+    if config.sensors is None or config.path:
+        action = f"Write a class such as `{example}` into the log's label column"
+    else:
+        results = config.sensors.results or "fleetfed/ID[.TASK]"
+        topic = f"{results}/MACHINE/label" if config.sensors.has_wildcard else f"{results}/label"
+        action = f'Publish a label such as {{"label": "{example}", "since": TIME}} on {topic}'
+    return f"{action}. One class is enough (docs/how-to/sensors.md#label-a-stretch)"

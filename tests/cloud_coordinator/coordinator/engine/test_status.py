@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
+from fleetfed_testing import pumps
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.sdk.models import as_run
 from fleetfed.shared.wire.messages import Command, Status
-from fleetfed.shared.wire.topics import Broadcast
+from fleetfed.shared.wire.topics import Broadcast, Verb
 
 
 def published(world: World) -> list[Status]:
@@ -40,3 +45,19 @@ async def test_a_catch_up_is_reported_before_missing_members(world: World) -> No
     assert world.coordinator.status.current().waiting_for == "a gateway: none is ready"
     world.coordinator.lag.behind = "version 7"
     assert world.coordinator.status.current().waiting_for == "version 7"
+
+
+@pytest.mark.parametrize(
+    ("kind", "problem", "asks"),
+    [("classifier", "data_missing", True), ("classifier", "no_runtime", False), ("detector", "data_missing", False)],
+)
+async def test_waiting_rounds_ask_for_labels_only_if_devices_lack_a_classifiers_examples(
+    world: World, north: ScriptedGateway, tmp_path: Path, kind: str, problem: str, asks: bool
+) -> None:
+    await world.publish(as_run(pumps.describe(tmp_path, kind)).save(tmp_path / "pumps.tflite"))
+    await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now, ready=0))
+    await world.hear("north", Verb.DEVICES, north.listed(now=world.clock.now, problem=problem))
+    await world.ask(Command.ROUND_START)
+    waiting_for = (await world.ask(Command.ROUND_STATUS)).result["waiting_for"]
+    assert problem in waiting_for
+    assert ("label a stretch on more devices" in waiting_for) == asks

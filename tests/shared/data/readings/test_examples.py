@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from fleetfed_testing.pumps import START, model, rows, windows_of
 
-from fleetfed.shared.data.readings.examples import MachineExamples, choose
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.examples import MachineExamples, choose, explain_nothing
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.recording import ALARM, READING, Recording, Stretch
+from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 
 VALUES = rows(100)
 
@@ -46,6 +49,23 @@ def test_a_classifier_gets_windows_within_one_label_and_all_those_of_a_rare_clas
     found = examples("classifier", (0, 80, "normal"), (80, 90, "worn"), most=20)
     assert found.y.tolist() == [0] * 17 + [1] * 3
     np.testing.assert_array_equal(found.x[-3:], windows_of(VALUES[80:90]))
+
+
+def listening(topic: str) -> DataConfig:
+    channels = {"flow": ChannelSource(topic=topic)}
+    return DataConfig(sensors=SensorConfig(broker=SensorBroker(host="plant"), channels=channels, results="out"))
+
+
+@pytest.mark.parametrize(
+    ("config", "remedy"),
+    [
+        (listening("flow"), '{"label": "normal", "since": TIME} on out/label.'),
+        (listening("+/flow"), "on out/MACHINE/label."),
+        (DataConfig(path=Path("pump.csv")), "`normal` into the log's label column"),
+    ],
+)
+def test_a_classifier_without_labels_explains_where_to_put_one(config: DataConfig, remedy: str) -> None:
+    assert remedy in explain_nothing({"pump": examples("classifier")}, config, model("classifier").card)
 
 
 def test_a_stuck_sensor_stays_out_unless_its_pause_is_usual_or_declared_normal() -> None:
