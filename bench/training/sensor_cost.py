@@ -1,10 +1,10 @@
 """CPU time per message, memory and flash writes of the sensor process, beside a bare paho subscriber. Linux only.
 
 Both get the same JSON messages with two channels through Mosquitto, as fast as it delivers them. The sensor process
-also scores one machine every second with the built-in detector. Writes are counted for a day of one reading a second,
+also scores one machine every second with a built-in model. Writes are counted for a day of one reading a second,
 on a virtual clock. Exit status 1: the CPU time exceeds ten times the bare subscriber's, or the memory its limit.
 
-    python -m bench.training.sensor_cost
+    python -m bench.training.sensor_cost --model forecaster
 """
 
 from __future__ import annotations
@@ -34,14 +34,16 @@ from fleetfed.device.storage.records import HeldModel
 from fleetfed.models.sensors import description
 from fleetfed.sdk.local.layout import free_port
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.store import ReadingStore
+from fleetfed.shared.data.readings.recording import READING
+from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.mqtt.message import Message
 
 MOST_TIME: Final = 10.0
 """Limit of the CPU time per message, as a multiple of the bare subscriber's."""
 MB_LIMIT: Final = 65.0
-MODEL: Final = 'model = "detector"\nperiod = 1\nchannels.a.range = [0, 1]\nchannels.b.range = [0, 1]'
+KINDS: Final = {"detector": "", "classifier": 'classes = ["normal", "worn"]', "forecaster": "horizon = 60"}
+CHANNELS: Final = "period = 1\nchannels.a.range = [0, 1]\nchannels.b.range = [0, 1]"
 BARE: Final = """
 import json, sys, paho.mqtt.subscribe as subscribe
 subscribe.callback(lambda _c, _u, message: json.loads(message.payload), "pump", 1, port=int(sys.argv[1]))
@@ -68,13 +70,24 @@ def wait_for(condition: Callable[[], object]) -> None:
         time.sleep(0.1)
 
 
-def release_detector(state: Path) -> None:
-    (state / "pump.toml").write_text(MODEL)
+def release(state: Path, kind: str) -> None:
+    (state / "pump.toml").write_text(f'model = "{kind}"\n{KINDS[kind]}\n{CHANNELS}')
     built = description.build(state / "pump.toml")
     anomaly = {"threshold": 9.0, "margin": 1.5, "mean": [0.5, 0.5], "std": [0.3, 0.3]}
     about = describe(HeldModel(version=1, sha256=bytes(32), card=bytes(16)), built.card, np.empty(0))
-    about |= {"anomaly": anomaly, "machines": {"": {"windows": 999, "stuck_after": [0, 0], "anomaly": anomaly}}}
+    about["machines"] = {"": {"windows": 999, "stuck_after": [0, 0], "anomaly": anomaly, "statistics": anomaly}}
+    if built.card.is_detector:
+        about["anomaly"] = anomaly
     ReleaseDirectory(state / "release").put(built.save(state), built.card.encode(), about)
+
+
+def store_a_week(path: Path) -> None:
+    """Write a reading a second, in the rows of ten minutes that a device writes."""
+    with closing(ReadingStore(path, {"a": "", "b": ""}, most_bytes=DataConfig().readings_bytes)) as store:
+        readings = np.zeros(600, READING)
+        for age in range(7 * 86_400, 600, -600):
+            readings["time"] = time.time() - age + np.arange(600)
+            store.write({"": Changes({"a": readings, "b": readings})})
 
 
 def megabytes_per_day(sensors: SensorConfig, path: Path) -> float:
@@ -90,7 +103,9 @@ def megabytes_per_day(sensors: SensorConfig, path: Path) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--messages", type=int, default=10_000)
-    count, port = parser.parse_args().messages, free_port()
+    parser.add_argument("--model", choices=KINDS, default="detector")
+    options = parser.parse_args()
+    count, port = options.messages, free_port()
     channels = dict.fromkeys("ab", ChannelSource(topic="pump", time="time"))
     sensors = SensorConfig(broker=SensorBroker(host="localhost", port=port), channels=channels, results="out")
     latest: dict[str, Any] = {}
@@ -101,7 +116,8 @@ def main() -> int:
         )
         broker = subprocess.Popen([find_mosquitto() or "mosquitto", "-c", state / "conf"], stderr=subprocess.DEVNULL)
         stack.callback(broker.kill)
-        release_detector(state)
+        release(state, options.model)
+        store_a_week(state / "readings.db")
         bare = subprocess.Popen([sys.executable, "-c", BARE, str(port)])
         stack.callback(bare.kill)
         setup = Setup.of(DataConfig(sensors=sensors, readings=state / "readings.db"), state, device="d", task="")
@@ -113,7 +129,7 @@ def main() -> int:
         client.loop_start()
         wait_for(lambda: latest.get("online"))
         client.publish("pump", json.dumps({"metrics": [reading(time.time() + each) for each in range(-60, 50)]}))
-        wait_for(lambda: latest.get("score") is not None)
+        wait_for(lambda: latest.get("state") == "ok")
 
         ours = int(subprocess.check_output(["pgrep", "-P", str(os.getpid()), "-f", "sensors.service"]))
         pids = {"bare paho": bare.pid, "sensor process": ours}

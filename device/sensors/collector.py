@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+import numpy as np
+
 from fleetfed.device.sensors.buffer import Buffer, Window
 from fleetfed.device.sensors.decoder import Decoder, Reading, decode_label
 from fleetfed.device.sensors.earlier_days import EarlierDays
@@ -15,8 +17,11 @@ from fleetfed.device.sensors.sharing import LabelRelay
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, SkippedError, machine_of
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
+from fleetfed.shared.data.readings.windows import Grid, join_days
 from fleetfed.shared.data.sensor_config import MOST_MACHINES, SensorConfig
 from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.series import Series
 from fleetfed.shared.mqtt.message import Message
 
 _log = logging.getLogger(__name__)
@@ -109,6 +114,18 @@ class Collector:
         for name, machine in self.machines.items():
             stored = self._store.recent(name, since)
             machine.buffers = {channel: Buffer(demand, stored[channel]) for channel, demand in demands.items()}
+
+    def window(self, name: str, row: int, series: Series, size: int, now: float) -> Array:
+        """Return a model's input for a machine's latest row, of shape (size, channels). A missing value is NaN."""
+        machine = self.machines[name]
+        recording = machine.recent(now)
+        for channel, source in self._config.channels.items():
+            if source.unit != series.units.get(channel):
+                del recording.readings[channel]
+        windows = Grid(series, recording).spans(np.array([row], np.int64), size - series.day_rows)
+        if series.earlier_days:
+            windows = join_days(machine.days.at(row, series, machine.buffers), windows)
+        return windows.squeeze(axis=0)
 
     def on_message(self, message: Message, now: float) -> None:
         """Take a message from any of the subscribed topics."""

@@ -23,8 +23,6 @@ from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from typing import IO, Final
 
-import numpy as np
-
 from fleetfed.device.sensors import messages
 from fleetfed.device.sensors.buffer import Window
 from fleetfed.device.sensors.collector import Collector
@@ -35,7 +33,6 @@ from fleetfed.device.sensors.supervisor import SensorHealth, Setup
 from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.shared.data.readings.store import ReadingStore
-from fleetfed.shared.data.readings.windows import Grid, join_days
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.model.series import Series
 from fleetfed.shared.mqtt.message import WillMessage
@@ -170,15 +167,10 @@ class SensorService:
         if not self._windows:
             alarm = self._collector.machines[name].monitor.has_alarm
             return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0, alarm=alarm)
-        (series, size), machine = self._windows[0], self._collector.machines[name]
-        recording = machine.recent(now)
-        for channel, source in self._config.channels.items():
-            if source.unit != series.units.get(channel):
-                del recording.readings[channel]
-        windows = Grid(series, recording).spans(np.array([row], np.int64), size - series.day_rows)
-        if series.earlier_days:
-            windows = join_days(machine.days.at(row, series, machine.buffers), windows)
-        return machine.monitor.result(row * series.period, windows[0], series, self._model if self._released else None)
+        series, size = self._windows[0]
+        window = self._collector.window(name, row, series, size, now)
+        monitor = self._collector.machines[name].monitor
+        return monitor.result(row * series.period, window, series, self._model if self._released else None)
 
     def _publish_status(self, now: float) -> None:
         if abs(now - self._status_at) < _STATUS_SECONDS:

@@ -84,7 +84,7 @@ class LoadedModel:
     @property
     def names_faults(self) -> bool:
         """Whether this is a classifier that sees each machine relative to its normal readings."""
-        return self._scales_on_device and self.about["task"] == "classification"
+        return "anomaly" not in self.about and self._scales_on_device
 
     @property
     def _scales_on_device(self) -> bool:

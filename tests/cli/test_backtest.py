@@ -46,3 +46,15 @@ def test_description_given_as_settings_is_rejected(log, capsys) -> None:
 
 def test_model_check_of_a_description_with_a_log_names_the_backtest(log, capsys) -> None:
     assert "fleetfed backtest" in call(capsys, "model", "check", describe(log.parent), "--data", log)[1]["detail"]
+
+
+@pytest.mark.parametrize(("kind", "baseline"), [("classifier", "most frequent"), ("forecaster", "last value")])
+def test_two_machines_are_compared_with_each_alone_and_a_baseline(tmp_path, capsys, kind, baseline) -> None:
+    for seed in (1, 2):
+        write_log(tmp_path / f"logs/{seed}.csv", rows(300, seed=seed), [""] * 200 + ["normal"] * 80 + ["worn"] * 20)
+    options = "--model", describe(tmp_path, kind), "--learn", "250s", "--out", tmp_path / "out"
+    code, said = call(capsys, "backtest", tmp_path / "logs", *options)
+    assert (code, list(said["figures"])) == (0, ["fleet", "alone", baseline])
+    results = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
+    assert [each["state"] for each in results] == ["ok"] * 100
+    assert (tmp_path / "out/report.html").read_text().count("<img") == 2

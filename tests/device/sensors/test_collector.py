@@ -29,7 +29,6 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings import examples
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
-from fleetfed.shared.data.readings.windows import Grid
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.message import Message
@@ -73,12 +72,13 @@ class Device:
         self.collector.on_message(Message(topic, json.dumps(content).encode(), False, 0), self.now)
 
     def run(self, values: Any, name: str = "p1") -> Any:
-        """Publish a row in each second, and return the last result."""
+        """Publish a row in each period, and return the last result."""
         for flow, current in values.tolist():
-            self.now += 1
+            self.now += round(self.series.period)
             self.send(f"plant/{name}", time=self.now, flow=flow, current=current)
             machine = self.collector.machines[name]
-            (window,) = Grid(self.series, machine.recent(self.now)).windows(np.array([self.now]), WINDOW)
+            row, size = round(self.now / self.series.period), WINDOW + self.series.day_rows
+            window = self.collector.window(name, row, self.series, size, self.now)
             loaded = self.current.latest() if self.version else None
             result = machine.monitor.result(self.now, window, self.series, loaded)
         return documented("sensorResult", messages.encode(result))
@@ -122,14 +122,33 @@ def test_a_score_is_the_models_output_for_the_window_that_trains(watching: Devic
     assert watching.current.about["machines"]["p1"]["anomaly"]["std"] == own.std.tolist()
 
 
-def test_a_forecast_and_a_class_need_no_history(device: Device) -> None:
+def test_an_untrained_forecaster_needs_no_history_and_repeats_the_last_value(device: Device) -> None:
     values = rows(WINDOW)
     device.release(model("forecaster"))
     result = device.run(values)
-    assert list(result["forecast"].values()) == device.current.predict(values).tolist()
+    assert list(result["forecast"].values()) == values[-1].tolist()
     assert result["forecast_time"] == messages.iso_time(device.now + 2)
+
+
+def test_a_forecaster_sees_history_that_is_published_late(device: Device) -> None:
+    def yesterday() -> Any:
+        return device.collector.window("p1", device.now, device.series, 6 + WINDOW, device.now)[0].tolist()
+
+    device.release(model("forecaster"))
+    device.run(rows(WINDOW))
+    assert yesterday() == rows(WINDOW)[-1].tolist()
+    device.send("plant/p1", time=device.now - 86_400, flow=7, current=3)
+    assert yesterday() == [7, 3]
+    device.restart()
+    assert yesterday() == [7, 3]
+
+
+def test_a_machine_without_labels_gets_classes_once_it_has_statistics(device: Device) -> None:
     device.release(model("classifier"))
-    assert device.run(values)["label"] == device.current.classify(values)
+    assert device.run(rows(210))["state"] == "learning"
+    device.calibrate()
+    values = rows(WINDOW)
+    assert device.run(values)["label"] == device.current.classify(values, machine="p1")
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -127])

@@ -69,7 +69,7 @@ def test_classify_treats_a_single_score_as_the_positive_class(
 ) -> None:
     agent.release(1, class_names=["calm", "storm"], probabilities=probabilities)
     model = CurrentModel(agent.directory)
-    monkeypatch.setattr(LoadedModel, "predict", lambda _, x: np.array(x) + border)
+    monkeypatch.setattr(LoadedModel, "predict", lambda _, x, _machine: np.array(x) + border)
     assert model.classify([[-0.1], [0.1]]) == ["calm", "storm"]
     assert model.classify([0.1]) == "storm"
 

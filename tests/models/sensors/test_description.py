@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.pumps import CHANNELS, WINDOW, describe, model, rows, windows_of, write_log
+from fleetfed_testing.pumps import CHANNELS, WINDOW, describe, first_day, model, rows, windows_of, write_log
 
 import fleetfed
 from fleetfed.models.export.compare import predict
@@ -42,8 +43,8 @@ def test_a_forecaster_beats_the_last_value_in_every_channel_of_a_new_pump(tmp_pa
     def cycle(size: float) -> Any:
         return np.array([size, size / 10]) * (1 + 0.05 * np.sin(np.arange(500)[:, None] / [3, 5] + size))
 
-    run, new = train(tmp_path, "forecaster", cycle), cycle(50)
-    x, y = windows_of(new[:-2]), new[WINDOW + 1 :]
+    run, new = train(tmp_path, "forecaster", cycle, rounds=6), cycle(50)
+    x, y = first_day(windows_of(new[:-2])), new[WINDOW + 1 :]
     assert (abs(run.predict(x) - y).mean(0) < 0.6 * abs(x[:, -1] - y).mean(0)).all()
 
 
@@ -59,11 +60,36 @@ LABELS = ["normal"] * 300 + ["worn"] * 300
 def test_a_classifier_learns_the_labels_of_the_logs(tmp_path: Path) -> None:
     run = train(tmp_path, "classifier", wearing, LABELS, rounds=6)
     assert run.evaluate(write_log(tmp_path / "new.csv", wearing(90), LABELS))["accuracy"] > 0.9
+    worn, normal = windows_of(wearing(90)[300:]), wearing(90)[:300]
+    from_log = run.predict(worn, normal=write_log(tmp_path / "unlabeled.csv", normal))
+    np.testing.assert_array_equal(from_log, run.predict(worn, normal=windows_of(normal)))
+    assert from_log.argmax(1).mean() > 0.9
+    with pytest.raises(ConfigError, match=r"Use predict\(x, normal"):
+        run.predict(worn)
+    with pytest.raises(ConfigError, match="no example has that class"):
+        run.evaluate(worn, np.ones(len(worn), int))
+
+
+@pytest.mark.parametrize(
+    ("text", "normal_class"),
+    [
+        ('model = "forecaster"\nhorizon = 1', None),
+        ('model = "classifier"\nclasses = ["walk", "sit"]', None),
+        ('model = "classifier"\nclasses = ["leak", "Healthy"]', 1),
+    ],
+)
+def test_the_shortest_window_of_one_constant_channel_gives_finite_outputs(tmp_path, text, normal_class) -> None:
+    (tmp_path / "tiny.toml").write_text(f"{text}\nperiod = 1\nwindow = 2\nchannels.a.range = [0, 9]")
+    built = description.build(tmp_path / "tiny.toml")
+    assert (built.card.normal_class, built.card.scales_on_device) == (normal_class, normal_class is not None)
+    with Model(built.data, built.card) as runtime:
+        assert np.isfinite(runtime.infer(np.ones((1, *built.card.input_shape), np.float32))).all()
 
 
 @pytest.mark.parametrize("kind", description.BUILT_IN)
 def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(tmp_path: Path, kind: str) -> None:
     built, x = description.build(describe(tmp_path, kind), seed=5), windows_of(rows(12))
+    x = first_day(x) if kind == "forecaster" else x
     assert built.card == model(kind).card
     assert is_untrained(built.data, built.card)
     with Model(built.data, built.card) as runtime:
@@ -91,12 +117,13 @@ def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> N
         fleetfed.build(model("forecaster").save(tmp_path), standardize="device")
 
 
-def test_a_users_file_takes_the_same_description(tmp_path: Path) -> None:
+def test_a_users_forecaster_takes_the_same_description_and_only_consecutive_rows(tmp_path: Path) -> None:
     (tmp_path / "mine.tflite").write_bytes(make_inference_file(model("forecaster").data))
     path = describe(tmp_path, "forecaster")
-    path.write_text(path.read_text().replace('"forecaster"', '"mine.tflite"'))
-    card = description.build(path).card
-    assert (card.series, card.output.forecasts) == (model("forecaster").card.series, True)
+    path.write_text(path.read_text().replace('"forecaster"', '"mine.tflite"').replace("window = 8", ""))
+    card, built_in = description.build(path).card, model("forecaster").card.series
+    assert built_in is not None
+    assert (card.series, card.window, card.output.forecasts) == (replace(built_in, earlier_days=False), 14, True)
 
 
 @pytest.mark.parametrize(

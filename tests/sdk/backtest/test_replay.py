@@ -29,7 +29,9 @@ def recorded(values, *faults, first=FIRST) -> Recording:
 
 def replayed(machines, kind="detector", **options: Any) -> Backtest:
     built = model(kind)
-    return replay(Run(model=built.data, card=built.card), machines, replace(Options(learn=250, renew=200), **options))
+    return replay(
+        Run(model=built.data, card=built.card), machines, replace(Options(learn=250, renew=200, alone=False), **options)
+    )
 
 
 def eventful():
@@ -96,7 +98,7 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
         (600, {"learn": 100}, "--learn is 100 s"),
         (600, {"learn": 600}, "Lower it"),
         (600, {"renew": 1}, "at least one window"),
-        (600, {"kind": "classifier"}, "a machine with the labels normal, worn"),
+        (600, {"kind": "classifier"}, "a machine with the labels"),
     ],
 )
 def test_replay_that_cannot_give_alarms_is_rejected(count, options, message) -> None:

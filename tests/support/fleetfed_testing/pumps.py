@@ -25,7 +25,8 @@ _EXTRA = {"detector": "", "forecaster": "horizon = 2", "classifier": 'classes = 
 
 def describe(directory: Path, kind: str = "detector", period: float = 1) -> Path:
     path = directory / "pumps.toml"
-    path.write_text(f'model = "{kind}"\nperiod = {period}\nwindow = {WINDOW}\n{_EXTRA[kind]}{CHANNELS}')
+    channels = CHANNELS.replace("max_gap = 3", f"max_gap = {3 * max(period, 1)}")
+    path.write_text(f'model = "{kind}"\nperiod = {period}\nwindow = {WINDOW}\n{_EXTRA[kind]}{channels}')
     return path
 
 
@@ -49,6 +50,11 @@ def rows(count: int, size: float = 100, seed: int = 0) -> Any:
 
 def windows_of(values: Any) -> Any:
     return np.stack([values[start : start + WINDOW] for start in range(len(values) - WINDOW + 1)])
+
+
+def first_day(windows: Any) -> Any:
+    """Return the built-in forecaster's inputs for a machine that has no earlier day."""
+    return np.concatenate([windows[:, [-1] * 6], windows], axis=1)
 
 
 def write_log(path: Path, values: Any, labels: Any = None) -> Path:

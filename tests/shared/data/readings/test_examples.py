@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.pumps import START, model, rows, windows_of
+from fleetfed_testing.pumps import START, first_day, model, rows, windows_of
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.examples import MachineExamples, choose, explain_nothing
@@ -28,7 +28,7 @@ def examples(kind: str, *labels: Any, values: Any = VALUES, times: Any = None, m
 
 def test_a_forecasters_target_is_the_row_after_the_horizon() -> None:
     found = examples("forecaster")
-    np.testing.assert_array_equal(found.x, windows_of(VALUES[:-2]))
+    np.testing.assert_array_equal(found.x, first_day(windows_of(VALUES[:-2])))
     np.testing.assert_array_equal(found.y, VALUES[9:])
 
 
@@ -74,3 +74,31 @@ def test_a_stuck_sensor_stays_out_unless_its_pause_is_usual_or_declared_normal()
     np.testing.assert_array_equal(examples("detector", values=values).x, windows_of(values[:80]))
     assert examples("detector", (80, 100, "normal"), values=values).available == 93
     assert examples("detector", values=np.tile(values, (4, 1))).stuck_after == [80, 8]
+
+
+def test_a_classifiers_statistics_omit_faults_their_aftermath_and_alarms_and_only_labels_train() -> None:
+    values = rows(900)
+    values[300:400] *= 2
+    values[600:] *= 2
+    found = examples("classifier", (300, 400, ALARM), (600, 700, "worn"), values=values)
+    assert found.y.tolist() == [1] * 93
+    assert found.statistics is not None
+    assert found.statistics.mean == pytest.approx([100, 10], rel=0.01)
+
+
+def test_an_old_fault_is_standardized_by_the_readings_of_its_own_time() -> None:
+    later = 100 * 86_400
+    values, times = np.r_[rows(300, 50), rows(20, 5), rows(300)], np.r_[np.arange(320), later + np.arange(300)]
+    found = examples("classifier", (300, 320, "worn"), (later, later + 300, "ok"), values=values, times=times)
+    assert [(size, round(own.mean[0])) for size, own in found.seasons] == [(13, 50), (293, 100)]
+
+
+def test_a_drifting_channel_is_scaled_by_its_range() -> None:
+    found = examples("classifier", values=rows(300) + np.linspace([0, 0], [10, 0], 300))
+    assert found.statistics is not None
+    assert found.statistics.std == pytest.approx([300 / 30, 0.1], rel=0.1)
+
+
+def test_a_machine_with_nothing_but_a_fault_has_no_statistics_and_does_not_train() -> None:
+    found = examples("classifier", (0, 100, "worn"))
+    assert (found.statistics, len(found.x)) == (None, 0)
