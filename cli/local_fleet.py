@@ -167,7 +167,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         score = Score(report.metric, report.final_score, baseline=report.baseline_score, in_percent=report.in_percent)
     float32 = 4 * report.parameters
     released = directory / min(report.device_model_sha256) / "state" / "release"
-    width = max(len(step) for step, _ in next_steps)
+    width = max((len(step) for step, _ in next_steps), default=0)
     lines = [
         "",
         f"{report.metric.capitalize()} {score} after {report.rounds} rounds in {report.seconds:.1f} s. "

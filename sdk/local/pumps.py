@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,14 +17,24 @@ import numpy as np
 
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.embedded.server import EmbeddedBroker
+from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local.display import Screen
-from fleetfed.sdk.local.layout import HOST
+from fleetfed.sdk.local.layout import HOST, Settings
+from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandFailedError
 
 DESCRIPTION: Final = Path(__file__).with_name("pumps.toml")
+CLASSIFIER: Final = Path(__file__).with_name("faults.toml")
+TASK: Final = "faults"
+"""The task of the classifier."""
 FLOWS: Final = {"pump-1": 30.0, "pump-2": 45.0, "pump-3": 75.0, "pump-4": 120.0, "pump-5": 160.0}
 """The usual flow of each pump, in l/min."""
 FAILING: Final = "pump-3"
+_EARLIER_FAULTS: Final = {"pump-1": 0.92, "pump-5": 0.88}
+"""The pumps whose history has a valve fault, and the share of their flow that it left."""
+_FAULT: Final = "valve"
+_CLASSIFIER_ROUNDS: Final = 10
+_WINDOW_SECONDS: Final = 30
 _UNITS: Final = {"flow": "l/min", "vibration": "mm/s", "current": "A"}
 _HISTORY: Final = 900
 """The seconds of earlier readings that a pump delivers, so that nobody has to wait for them."""
@@ -40,10 +51,22 @@ class Plant:
         self._rng = np.random.default_rng(seed)
         self._fails_at = math.inf
         self._results: dict[str, list[tuple[float, dict[str, Any]]]] = {name: [] for name in FLOWS}
+        self._classes: dict[str, dict[str, Any]] = {name: {} for name in FLOWS}
+        self._online: set[str] = set()
+        began = math.ceil(time.time())
+        self._earlier_fault = range(began - _HISTORY // 3, began - _HISTORY // 9)
         self._arrived = asyncio.Condition()
 
-    def data_table(self, pump: str) -> dict[str, Any]:
-        """Return the ``[data]`` table of a pump's device."""
+    def connect(self, settings: Settings, classifier: Path) -> Settings:
+        """Return a fleet's settings with the pumps' topics, and with a second task for this classifier."""
+        return replace(
+            settings,
+            data={pump: self._data_table(pump) for pump in FLOWS},
+            tables={**settings.tables, "tasks": {TASK: {"model": {"file": str(classifier)}}}},
+            device={**settings.device, "tasks": {TASK: {}}},
+        )
+
+    def _data_table(self, pump: str) -> dict[str, Any]:
         channels = {name: {"topic": f"plant/{pump}", "time": "time", "unit": unit} for name, unit in _UNITS.items()}
         return {"sensors": {"broker": {"host": HOST, "port": self._port}, "channels": channels}}
 
@@ -54,6 +77,8 @@ class Plant:
         flow, vibration, current = np.array([size, size / 40, size / 12]) * load * self._rng.normal(1, 0.01, 3)
         if pump == FAILING and second >= self._fails_at:
             flow *= 0.9
+        if second in self._earlier_fault:
+            flow *= _EARLIER_FAULTS.get(pump, 1)
         return {"time": second, "flow": round(flow, 2), "vibration": round(vibration, 3), "current": round(current, 3)}
 
     async def publish_readings(self) -> None:
@@ -68,16 +93,37 @@ class Plant:
     async def follow_devices(self) -> None:
         """Send its history to each device that comes online, and record all results, until cancelled."""
         async for message in self._client.messages:
-            _, pump, kind = message.topic.value.split("/")
+            _, sender, kind = message.topic.value.split("/")
+            pump, _, task = sender.partition(".")
             if pump not in FLOWS or kind not in ("status", "result"):
                 continue
             content = json.loads(message.payload)
-            if content.get("online"):
-                await self._publish_history(pump)
-            if content.get("score") is not None:
+            if kind == "status":
+                await self._on_status(pump, sender, is_online=content["online"])
+            elif task:
+                self._classes[pump] = content
+            elif content["score"] is not None:
                 self._results[pump] = [*self._results[pump][-_HISTORY:], (time.time(), content)]
-                async with self._arrived:
-                    self._arrived.notify_all()
+            async with self._arrived:
+                self._arrived.notify_all()
+
+    async def _on_status(self, pump: str, sender: str, *, is_online: bool) -> None:
+        if not is_online:
+            self._online.discard(sender)
+        elif sender not in self._online:
+            self._online.add(sender)
+            if self._online >= {pump, f"{pump}.{TASK}"}:
+                # The labels come first, so that the detector never takes an earlier fault for normal.
+                await self._publish_labels(pump)
+                await self._publish_history(pump)
+
+    async def _publish_labels(self, pump: str) -> None:
+        fault = self._earlier_fault
+        labels = [{"label": "normal", "since": fault.start - _HISTORY, "before": fault.start}]
+        if pump in _EARLIER_FAULTS:
+            labels.append({"label": _FAULT, "since": fault.start, "before": fault.stop})
+        for label in labels:
+            await self._client.publish(f"fleetfed/{pump}/label", json.dumps(label), qos=1)
 
     async def _publish_history(self, pump: str) -> None:
         now = math.ceil(time.time())
@@ -85,27 +131,47 @@ class Plant:
             batch = [self._reading(pump, second) for second in range(start, start + _BATCH)]
             await self._client.publish(f"plant/{pump}", json.dumps({"metrics": batch}), qos=1)
 
-    async def show_fault(self, screen: Screen, plot: Path) -> None:
-        """Let one pump fail, show its alarm, and plot the scores of all pumps.
+    async def train_classifier(self, client: ControlClient, screen: Screen) -> None:
+        """Train the task that ``client`` controls, and wait until every device uses the result.
 
         Raises:
-            CommandFailedError: the devices publish no scores, or no alarm.
+            CommandFailedError: that takes too long.
+        """
+        screen.say(f"{' and '.join(_EARLIER_FAULTS)} once had a fault, which their owners labeled as {_FAULT}")
+        screen.say(f"A second task trains a classifier on the same topics, in {_CLASSIFIER_ROUNDS} rounds")
+        await client.ask(commands.StartRounds(settings={"rounds": _CLASSIFIER_ROUNDS, "target": 0.0}))
+        async with _expecting("trained classifier"):
+            async for status in client.watch():
+                if status.state == "finished":
+                    break
+            async with self._arrived:
+                await self._arrived.wait_for(lambda: all("label" in each for each in self._classes.values()))
+
+    async def show_fault(self, screen: Screen, plot: Path) -> None:
+        """Let one pump fail, show its alarm and the fault's name, and plot the scores of all pumps.
+
+        Raises:
+            CommandFailedError: the devices publish no scores, no alarm, or not the name.
         """
         screen.say(f"Each device now scores its pump. To watch: mosquitto_sub -p {self._port} -t 'fleetfed/#' -v")
         self._results = {name: [] for name in FLOWS}
-        try:
-            async with asyncio.timeout(_PATIENCE), self._arrived:
-                await self._arrived.wait_for(lambda: min(map(len, self._results.values())) >= _SHOWN_RESULTS)
-                self._fails_at = time.time()
-                screen.say(f"{FAILING} loses a tenth of its flow")
-                await self._arrived.wait_for(self._alarms)
-                at, alarm = self._alarms()[0]
-                screen.say(f"Alarm after {at - self._fails_at:.0f} s on fleetfed/{FAILING}/result: {json.dumps(alarm)}")
-                await self._arrived.wait_for(lambda: len(self._alarms()) >= _SHOWN_RESULTS)
-        except TimeoutError:
-            raise CommandFailedError(f"no alarm arrived within {_PATIENCE:g} s. See the devices' logs") from None
+        async with _expecting("alarm"), self._arrived:
+            await self._arrived.wait_for(lambda: min(map(len, self._results.values())) >= _SHOWN_RESULTS)
+            self._fails_at = time.time()
+            screen.say(f"{FAILING} loses a tenth of its flow")
+            await self._arrived.wait_for(self._alarms)
+            at, alarm = self._alarms()[0]
+            screen.say(f"Alarm after {at - self._fails_at:.0f} s on fleetfed/{FAILING}/result: {json.dumps(alarm)}")
+            await self._arrived.wait_for(lambda: len(self._alarms()) >= _SHOWN_RESULTS)
         self._plot(plot)
         screen.say(f"Plot of the scores: {plot}")
+        screen.say(f"The classifier needs up to {_WINDOW_SECONDS} s of the fault")
+        await asyncio.sleep(self._fails_at + _WINDOW_SECONDS - time.time())
+        async with _expecting("name for the fault"), self._arrived:
+            await self._arrived.wait_for(lambda: self._classes[FAILING].get("label") == _FAULT)
+        screen.say(f"On fleetfed/{FAILING}.{TASK}/result: {json.dumps(self._classes[FAILING])}")
+        named = ", ".join(f"{pump} {result.get('label', result['state'])}" for pump, result in self._classes.items())
+        screen.say(f"{FAILING} names a fault that only other pumps had: {named}")
 
     def _alarms(self) -> list[tuple[float, dict[str, Any]]]:
         return [(at, result) for at, result in self._results[FAILING] if at > self._fails_at and result["alarm"]]
@@ -122,6 +188,15 @@ class Plant:
         axes.axhline(1, color="gray", linestyle="--", label="alarm threshold")
         axes.legend()
         figure.savefig(path, dpi=120)
+
+
+@asynccontextmanager
+async def _expecting(what: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(_PATIENCE):
+            yield
+    except TimeoutError:
+        raise CommandFailedError(f"no {what} arrived within {_PATIENCE:g} s. See the devices' logs") from None
 
 
 @asynccontextmanager
