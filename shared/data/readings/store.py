@@ -308,7 +308,9 @@ def copy_store(source: Path, target: Path) -> None:
                 db.backup(copy)
                 copy.execute("PRAGMA secure_delete = ON")
                 copy.execute("UPDATE machines SET state = x''")
-                copy.execute("DELETE FROM stretches WHERE until = ?", (NO_END,))
+                # No result would end an open alarm, which must still stay out of the statistics.
+                end = "UPDATE stretches SET until = coalesce((SELECT max(latest) FROM readings), since) WHERE until = ?"
+                copy.execute(end, (NO_END,))
         partial.replace(target)
     finally:
         partial.unlink(missing_ok=True)

@@ -144,7 +144,7 @@ def test_a_corrupt_label_does_not_block_the_next(tasks: list[Setup], tmp_path: P
     assert (labels(tasks[1]), "is corrupt" in caplog.text) == (["b"], True)
 
 
-def test_a_task_that_is_added_later_starts_with_readings_and_labels_but_no_alarm(tmp_path: Path) -> None:
+def test_a_task_that_is_added_later_starts_with_readings_and_labels_but_no_open_alarm(tmp_path: Path) -> None:
     with running(*setups(tmp_path, table())) as collector:
         send(collector, "sensors", flow=7)
         send(collector, "label", label="valve", since=START, before=START + 1)
