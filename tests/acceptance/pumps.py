@@ -66,6 +66,10 @@ class Pump:
         """Continue with the recording's fault."""
         self._rows = itertools.cycle(self._recording.fault)
 
+    def open_valve(self) -> None:
+        """Continue with the recording's normal rows."""
+        self._rows = itertools.cycle(self._recording.normal)
+
     def close(self) -> None:
         """Stop publishing."""
         self._closed.set()
