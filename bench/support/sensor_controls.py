@@ -12,6 +12,8 @@ from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import RidgeCV
 
 _WINDOW: Final = 30
+_STEP: Final = 15
+"""The rows between a forest's windows of a long recording."""
 
 
 def _windows(values: Any, ends: Any) -> Any:
@@ -56,7 +58,7 @@ def forest(machines: list[tuple[Any, Any, int]], *, standardize: bool) -> tuple[
     """
     parts = []
     for values, labels, split in machines:
-        ends = np.arange(_WINDOW - 1, len(values), 1 + len(values) // 5000)
+        ends = np.arange(_WINDOW - 1, len(values), _STEP if len(values) > 2000 else 1)
         x, y = _windows(values, ends), labels[ends]
         if standardize:
             normal = values[:split][np.isin(labels[:split], ["", "normal"])]

@@ -27,7 +27,9 @@ from fleetfed.shared.mqtt.message import Message
 _log = logging.getLogger(__name__)
 
 MOST_LABELS: Final = 2000
-"""The labels of one machine."""
+"""The labels of one machine's ordinary readings."""
+_MOST_KEPT_LABELS: Final = 10_000
+"""Those, and the labels that outlast them."""
 MOST_UNSAVED: Final = 20_000
 _FIRST_PAUSE: Final = 2.0
 _LONGEST_PAUSE: Final = 600.0
@@ -44,7 +46,7 @@ class Machine:
         monitor: makes its results.
         buffers: its readings, by channel.
         days: its readings on earlier days, for a forecaster.
-        labels: the number of its labels.
+        labels: how much of `MOST_LABELS` it has used.
         unsaved: the labels and alarms that are not stored yet.
     """
 
@@ -99,7 +101,7 @@ class Collector:
     def _add_machine(self, name: str, state: bytes = b"") -> None:
         buffers = {channel: Buffer(demand) for channel, demand in self._decoder.demands.items()}
         labels = self._store.count_labels(name)
-        monitor = Monitor(name, state, self._store.open_alarm(name))
+        monitor = Monitor(name, state, self._store.open_alarm(name), self._store.serial(name))
         days = EarlierDays(self._store, name, self._config.keep_seconds)
         self.machines[name] = Machine(monitor=monitor, buffers=buffers, days=days, labels=labels)
         self._has_unsaved_news, self._pause = True, _FIRST_PAUSE
@@ -155,20 +157,27 @@ class Collector:
     def _on_label(self, name: str, label: Stretch | None, now: float) -> None:
         # The labels that are waiting are older, so this one must override them.
         self._take_relayed(now)
+        if label is None:
+            # Another task may still have a machine that has expired in this one.
+            self._pass_on(name, None)
+            self._remove_machine(name)
+        else:
+            self._add_label(name, label)
+            self._pass_on(name, label)
+
+    def _pass_on(self, name: str, label: Stretch | None) -> None:
         if self._relay is not None and not self._relay.send(name, label):
             self.skipped[LABELS, Cause.NOT_STORED] += 1
-        self._add_label(name, label)
 
     def _take_relayed(self, now: float) -> None:
-        if self._relay is None:
-            return
-        for name, label in self._relay.receive():
+        received = list(self._relay.receive()) if self._relay else []
+        for name, label in received:
             try:
                 self._add_label(name, label)
             except SkippedError as error:
                 self.skipped[LABELS, error.cause] += 1
-            else:
-                self.save(now)
+        if received:
+            self.save(now)
 
     def _add_label(self, name: str, label: Stretch | None) -> None:
         if label is None:
@@ -224,7 +233,7 @@ class Collector:
             machine.unsaved += machine.monitor.take_alarms()
             readings = {channel: buffer.take_unsaved() for channel, buffer in machine.buffers.items()}
             filled = {channel: each for channel, each in readings.items() if len(each)}
-            changes[name] = Changes(filled, machine.unsaved, machine.monitor.encode())
+            changes[name] = Changes(filled, machine.unsaved, machine.monitor.encode(), machine.monitor.serial)
         count, self._unsaved, self._saved_at = self._unsaved, 0, now
         has_news = self._has_unsaved_news and count > 0
         if has_news:
@@ -239,6 +248,8 @@ class Collector:
             return False
         for machine in self.machines.values():
             machine.unsaved = []
+        if self._relay is not None:
+            self._relay.confirm()
         self.has_news |= has_news
         return True
 
@@ -257,4 +268,6 @@ class Collector:
                 _log.info("machine %s is removed, because its last reading has expired", name)
                 del self.machines[name]
             else:
-                self.machines[name].labels = self._store.count_labels(name)
+                recent = self._store.count_labels(name, now - self._config.keep_seconds)
+                room = min(MOST_LABELS - recent, _MOST_KEPT_LABELS - self._store.count_labels(name))
+                self.machines[name].labels = MOST_LABELS - room

@@ -101,12 +101,15 @@ class Monitor:
         machine: its name.
         state: the result of `encode` before a restart, or nothing.
         alarm_since: the start of the stored stretch of an open alarm, or None. It replaces an unreadable state.
+        serial: its `Recording.serial`. The calibration of an erased machine with the same name does not apply.
 
     Attributes:
+        serial: as given.
         failure: the cause of the last result in the state `failed`.
     """
 
-    def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None) -> None:
+    def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None, serial: int = 0) -> None:
+        self.serial = serial
         self._machine = machine
         self._state = _restore(machine, state, alarm_since) if state else _State()
         self._unsaved: dict[float, Stretch] = {}
@@ -148,6 +151,8 @@ class Monitor:
             found: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
         """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
+        if entry and entry.get("serial", self.serial) != self.serial:
+            entry = None
         has_alarms = model is not None and ("anomaly" in model.about or model.names_faults)
         is_learning = model is None or (has_alarms and not calibration.is_ready(entry))
         if model is not None and not has_alarms:

@@ -10,7 +10,7 @@ import json
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +22,7 @@ from fleetfed.shared.system.files import write_atomic
 _log = logging.getLogger(__name__)
 
 MOST_WAITING: Final = 2000
-"""The labels in one inbox."""
+"""The labels in one inbox. `forget` may fill as many places again, so that other labels cannot block it."""
 _DIGITS: Final = 12
 
 
@@ -39,33 +39,38 @@ class LabelRelay:
     store: Path
     others: tuple[Path, ...] = ()
     abandoned: tuple[Path, ...] = ()
+    _received: set[Path] = field(default_factory=set, init=False)
 
     def send(self, machine: str, label: Stretch | None) -> bool:
         """Leave a label for each other task, and return whether that worked."""
         if label is None:
             for store in filter(Path.exists, self.abandoned):
                 _log.warning("`forget` does not reach a task that the device has left. Delete %s*", store)
+        most = 2 * MOST_WAITING if label is None else MOST_WAITING
         is_complete = True
         for store in self.others:
             try:
-                self._deliver(_inbox(store), json.dumps([machine, label]).encode())
+                self._deliver(_inbox(store), json.dumps([machine, label]).encode(), most)
             except OSError as error:
                 _log.error("a label for machine %r does not reach %s: %s. Send it again later", machine, store, error)
                 is_complete = False
         return is_complete
 
-    def _deliver(self, inbox: Path, content: bytes) -> None:
+    def _deliver(self, inbox: Path, content: bytes, most: int) -> None:
         inbox.mkdir(mode=0o700, exist_ok=True)
         waiting = _waiting(inbox)
-        if len(waiting) >= MOST_WAITING:
-            raise OSError(f"{MOST_WAITING} labels are already waiting for that task's sensor process")
+        if len(waiting) >= most:
+            raise OSError(f"{most} labels are already waiting for that task's sensor process")
         # The number keeps the order, whatever the clock does. Two senders may choose the same one.
         number = int(waiting[-1].name[:_DIGITS]) + 1 if waiting else 0
         write_atomic(inbox / f"{number:0{_DIGITS}}-{os.getpid()}.json", content, mode=0o600)
 
     def receive(self) -> Iterator[tuple[str, Stretch | None]]:
-        """Yield each waiting label with its machine, oldest first. Its file is deleted when the caller continues."""
+        """Yield each new label with its machine, oldest first. It comes again after a restart, until `confirm`."""
         for path in _waiting(_inbox(self.store)):
+            if path in self._received:
+                continue
+            self._received.add(path)
             try:
                 machine, fields = json.loads(path.read_bytes())
                 label = None if fields is None else Stretch(*fields)
@@ -73,7 +78,12 @@ class LabelRelay:
                 _log.error("the label in %s is corrupt: %s. Send the latest labels again", path, error)
             else:
                 yield machine, label
-            path.unlink()
+
+    def confirm(self) -> None:
+        """Delete the received labels, once they are stored."""
+        for path in sorted(self._received):
+            path.unlink(missing_ok=True)
+        self._received.clear()
 
 
 def _inbox(store: Path) -> Path:

@@ -52,13 +52,19 @@ def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
     if "machines" not in new or "machines" not in old:
         return dict(new)
     chosen = {}
-    # An empty result may mean that the readings could not be read.
-    for name in new["machines"] or old["machines"]:
-        before, after = old["machines"].get(name), new["machines"].get(name)
-        if after is None or (is_ready(before) and not is_ready(after)):
+    for name, after in new["machines"].items():
+        before = old["machines"].get(name)
+        if is_ready(before) and _is_same_machine(before, after) and not is_ready(after):
             after = {**before, "is_inherited": True}
         chosen[name] = after
     return _with_machines(new, chosen)
+
+
+def after_failure(old: Entry, unknown: Entry) -> dict[str, Any]:
+    """Return the calibration of a new version if the readings could not be read. Each machine keeps its old one."""
+    if "machines" not in unknown or "machines" not in old:
+        return dict(unknown)
+    return _with_machines(unknown, {name: {**each, "is_inherited": True} for name, each in old["machines"].items()})
 
 
 def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
@@ -69,7 +75,7 @@ def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
     known, chosen = old.get("machines", {}), {}
     for name, machine in new["machines"].items():
         chosen[name] = machine if _is_better_machine(known.get(name), machine) else known[name]
-    if chosen == old.get("machines") or (known and not chosen):
+    if chosen == old.get("machines"):
         return None
     return _with_machines(new, chosen)
 
@@ -81,8 +87,14 @@ def _is_better_threshold(old: Entry | None, new: Entry | None) -> bool:
     return bool(has_more or old.get("margin") != new["margin"])
 
 
+def _is_same_machine(old: Entry, new: Entry) -> bool:
+    return bool(old.get("serial", 0) == new.get("serial", 0))
+
+
 def _is_better_machine(old: Entry | None, new: Entry) -> bool:
-    if old is None or is_ready(old) != is_ready(new):
+    if old is None or not _is_same_machine(old, new):
+        return True
+    if is_ready(old) != is_ready(new):
         return not is_ready(old)
     if is_ready(old) and "anomaly" in old and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True

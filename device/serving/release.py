@@ -206,35 +206,36 @@ class Releases:
                 return False
         return True
 
-    def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
-        """Return a model's calibration. If that fails, its entries are empty, so that it is tried again."""
-        unknown: dict[str, Any] = {}
-        if card.is_detector:
-            unknown["anomaly"] = None
-        if card.series is not None:
-            unknown["machines"] = {}
-        if not unknown or self._is_failing:
-            return unknown
+    def _calibrate(
+        self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]
+    ) -> dict[str, Any] | None:
+        """Return a model's calibration; None if it needs none, or if that fails."""
+        if not _empty_calibration(card) or self._is_failing:
+            return None
         try:
             return run_on(self._trainer, Calibrate(card, model, self._margin), Signals(interrupted))
         except _FAILURES as error:
             _log.warning("the model cannot be calibrated on this device's data: %s", error)
-            return unknown
+            return None
 
     def _calibrate_new(
         self, card: ModelCard, model: Path | bytes, before: Released | None, interrupted: Callable[[], bool]
     ) -> dict[str, Any]:
+        old: Mapping[str, Any] = {}
+        if before is not None and card.series and _comparable(ModelCard.decode(before.card.read_bytes()), card):
+            old = before.about
         found = self._calibrate(card, model, interrupted)
-        if before is None or not found or not _comparable(ModelCard.decode(before.card.read_bytes()), card):
-            return found
-        return calibration.for_new_version(before.about, found)
+        if found is None:
+            return calibration.after_failure(old, _empty_calibration(card))
+        return calibration.for_new_version(old, found)
 
     def _recalibrate(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> Released:
         """Replace a provisional calibration by a better one."""
         if card.series is None and not calibration.is_provisional(current.about, self._margin):
             return current
         about = _describe_untuned(current.about) if "fleet" in current.about else current.about
-        better = calibration.for_same_version(about, self._calibrate(card, current.fleet_model, interrupted))
+        found = self._calibrate(card, current.fleet_model, interrupted)
+        better = None if found is None else calibration.for_same_version(about, found)
         if better is None:
             return current
         others = {key: value for key, value in about.items() if key not in calibration.KEYS}
@@ -377,6 +378,16 @@ def _touch(mark: Path) -> None:
     except OSError as error:
         # The directory is deleted two releases later, and then this mark is not needed.
         _log.debug("%s: %s", mark, error)
+
+
+def _empty_calibration(card: ModelCard) -> dict[str, Any]:
+    """Return the entries that a model needs, without values. A release that has those is calibrated again later."""
+    empty: dict[str, Any] = {}
+    if card.is_detector:
+        empty["anomaly"] = None
+    if card.series is not None:
+        empty["machines"] = {}
+    return empty
 
 
 def _comparable(one: ModelCard, other: ModelCard) -> bool:

@@ -122,6 +122,7 @@ def calibrate_machine(
     entry: dict[str, Any] = {
         "windows": machine.available if card.is_detector else machine.rows,
         "last_label": machine.last_label,
+        "serial": machine.serial,
         "stuck_after": machine.stuck_after,
     }
     if card.names_faults:

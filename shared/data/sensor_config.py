@@ -140,6 +140,9 @@ class SensorConfig:
 
     def has_same_machines(self, other: SensorConfig) -> bool:
         """Return whether a name means the same machine in both. Machines without a name must have a common source."""
+        # Otherwise, a publisher on one broker could erase the machines of another.
+        if len({each.broker and (each.broker.host, each.broker.port) for each in (self, other)}) > 1:
+            return False
         if self.has_wildcard or other.has_wildcard:
             return self.has_wildcard and other.has_wildcard
         sources = [(each.topic, each.where) for each in self.channels.values()]

@@ -14,7 +14,7 @@ from fleetfed.shared.data import fingerprints
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.own_statistics import OwnStatistics, measure_for_classes
 from fleetfed.shared.data.readings import logs, store
-from fleetfed.shared.data.readings.faults import is_kept, kept_spans
+from fleetfed.shared.data.readings.faults import STATISTICS_SECONDS, is_kept, kept_spans
 from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped
 from fleetfed.shared.data.readings.recording import ALARM, Recording, Stretch
 from fleetfed.shared.data.readings.stuck import find_stuck
@@ -33,11 +33,8 @@ _LEFT_OUT: Final = -1
 _UNLABELED: Final = 0
 _DECLARED_NORMAL: Final = 1
 """The groups of rows for a model without classes. A classifier's groups are its classes."""
-_STATISTICS_SECONDS: Final = 28 * DAY
-"""How far back a classifier's statistics reach. Labeled faults may be much older."""
 _SEASON_SECONDS: Final = 7 * DAY
 """Labeled windows that are this close share their statistics."""
-_AFTERMATH_SECONDS: Final = DAY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -51,6 +48,7 @@ class MachineExamples:
         rows: the number of recorded rows.
         stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
         last_label: a number that changes with each new label.
+        serial: that of the `Recording`.
         silent: the channels without any value.
         statistics: for a card that `names_faults`, what is normal for the machine now; None without normal windows.
         normal: the number of windows that those statistics were chosen from.
@@ -63,6 +61,7 @@ class MachineExamples:
     rows: int
     stuck_after: list[int]
     last_label: int
+    serial: int
     silent: list[str]
     statistics: OwnStatistics | None = None
     normal: int = 0
@@ -127,7 +126,10 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     grid = Grid(series, recording)
     rows = _candidate_rows(grid, recording, card)
     values = grid.values(rows)
-    stretches = _without_short_alarms(recording.stretches, rows, series)
+    oldest = rows[0] * series.period if len(rows) else 0.0
+    if card.classes and len(rows):
+        oldest = max(oldest, rows[-1] * series.period - STATISTICS_SECONDS)
+    stretches = _without_short_alarms(recording.stretches, oldest)
     if card.classes:
         groups = _paint(rows, classify_stretches(stretches, card, skipped), series, _LEFT_OUT)
     else:
@@ -157,6 +159,7 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
         rows=len(rows),
         stuck_after=stuck_after,
         last_label=zlib.crc32(repr(labels[-1:]).encode()),
+        serial=recording.serial,
         silent=[name for name in series.names if not len(recording.readings.get(name, ()))],
     )
     if not card.names_faults:
@@ -195,12 +198,13 @@ class _NormalWindows:
         self._grid, self._series, self._size, self._most = grid, card.series, card.window, most
         classes = classify_stretches(stretches, card, Skipped())
         marks = [(stretch, _health(number == card.normal_class)) for stretch, number in classes]
-        # A fault is often labeled while it still lasts. So the time after it counts only if there is too little else.
+        # A fault often begins before its label, and outlasts it. That time counts only if there is too little else.
         faults = [stretch for stretch, group in marks if group == _LEFT_OUT and stretch.label != ALARM]
-        aftermaths = [(each._replace(before=each.before + _AFTERMATH_SECONDS), _LEFT_OUT) for each in faults]
-        self.ends, self._groups = self._find(rows, aftermaths + marks)
-        if len(self.ends) < ENOUGH_WINDOWS:
-            self.ends, self._groups = self._find(rows, marks)
+        self._choices = []
+        for before, after in ((DAY, DAY), (0, DAY), (0, 0)) if faults else ((0, 0),):
+            doubtful = [(Stretch(each.since - before, each.before + after, ALARM), _LEFT_OUT) for each in faults]
+            self._choices.append(self._find(rows, doubtful + marks))
+        self.ends, _ = self._choices[-1]
 
     def _find(self, rows: Rows, marks: list[tuple[Stretch, int]]) -> tuple[Rows, NDArray[np.int32]]:
         groups = _paint(rows, marks, self._series, _UNLABELED)
@@ -209,14 +213,16 @@ class _NormalWindows:
 
     def measure(self, row: int) -> tuple[OwnStatistics, int]:
         """Return the statistics of the four weeks up to a row, and the number of windows in those weeks."""
-        first, end = np.searchsorted(self.ends, [row - _STATISTICS_SECONDS // self._series.period, row + 1])
-        count = int(end - first)
-        if count < ENOUGH_WINDOWS:
-            nearest = np.argsort(np.abs(self.ends - row))[:ENOUGH_WINDOWS]
-            first, end = nearest.min(), nearest.max() + 1
-        ends = self.ends[first:end]
-        chosen = ends[_sample(ends, self._groups[first:end], self._most)]
-        return measure_for_classes(self._grid.spans(chosen, self._size), self._series), count
+        for ends, groups in self._choices:
+            weeks = slice(*np.searchsorted(ends, [row - STATISTICS_SECONDS // self._series.period, row + 1]))
+            count = len(ends[weeks])
+            if count >= ENOUGH_WINDOWS:
+                return self._statistics(ends[weeks][_sample(ends[weeks], groups[weeks], self._most)]), count
+        nearest = np.argsort(np.abs(self.ends - row))[: min(ENOUGH_WINDOWS, self._most)]
+        return self._statistics(self.ends[np.sort(nearest)]), count
+
+    def _statistics(self, ends: Rows) -> OwnStatistics:
+        return measure_for_classes(self._grid.spans(ends, self._size), self._series)
 
     def seasons(self, labeled: Rows) -> tuple[tuple[int, OwnStatistics], ...]:
         """Return `MachineExamples.seasons`. By today's statistics, last winter's fault would mostly show the winter."""
@@ -229,20 +235,22 @@ class _NormalWindows:
         return tuple(reversed(seasons))
 
 
-def _without_short_alarms(stretches: list[Stretch], rows: Rows, series: Series) -> list[Stretch]:
+def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stretch]:
     """Return the labels, after the longest alarms. An open alarm has no end, so it is always among them.
 
     If no alarm ever trained, each release would cut the tail off the errors, and the next threshold would be lower.
+    Alarms that ended before the Unix time ``oldest`` belong to kept faults. They stay, and displace no recent one.
     """
-    oldest = rows[0] * series.period if len(rows) else 0.0
+    old = [each for each in stretches if each.label == ALARM and each.before <= oldest]
     alarms = [each for each in stretches if each.label == ALARM and each.before > oldest]
     alarms.sort(key=lambda each: each.since - each.before)
-    return alarms[:_LONGEST_ALARMS] + [each for each in stretches if each.label != ALARM]
+    return old + alarms[:_LONGEST_ALARMS] + [each for each in stretches if each.label != ALARM]
 
 
 def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:
     """Return each stretch with the number of its class, or -1. Count the labels that name no class."""
-    classes = {str(number): number for number in range(card.classes)}
+    # Everywhere else, the label 0 means normal.
+    classes = {} if card.normal_class else {str(number): number for number in range(card.classes)}
     classes |= {name: number for number, name in enumerate(card.class_names)}
     marks = []
     for stretch in stretches:

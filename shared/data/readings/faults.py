@@ -1,13 +1,14 @@
-"""Decide which readings outlast the others: those of a labeled fault, and those right before it. Pure."""
+"""Decide which readings outlast the others: those of labeled faults, and enough normal ones to compare. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 
 from fleetfed.shared.data.readings.recording import ALARM, Stretch
+from fleetfed.shared.data.readings.windows import DAY
 from fleetfed.shared.model.arrays import Array
 
 SPAN: Final = np.dtype([("since", "<f8"), ("onset", "<f8"), ("before", "<f8")])
@@ -15,10 +16,31 @@ SPAN: Final = np.dtype([("since", "<f8"), ("onset", "<f8"), ("before", "<f8")])
 _SHORTEST_LEAD: Final = 1000
 _LONGEST_LEAD: Final = 10_000
 """The periods before a fault that show what was normal then. Within these bounds, they last as long as the fault."""
+STATISTICS_SECONDS: Final = 28 * DAY
+"""How far back a classifier's statistics reach. Nothing earlier is kept for a fault, whatever period a card has."""
+_SAMPLES: Final = 64
+_SAMPLE_PERIODS: Final = 200
+_NORMAL_PERIODS: Final = 2000
 
 
-def kept_spans(stretches: Iterable[Stretch], period: float) -> Array:
-    """Return a `SPAN` for each fault that no later label overrides. Spans may overlap. An alarm is not a fault."""
+def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
+    """Return each `SPAN` that does not expire. Spans may overlap. For one without a fault, the onset is its start."""
+    faults = fault_spans(stretches, period)
+    # The time right before a label may be faulty already, and rarely has all of a machine's states.
+    stride = STATISTICS_SECONDS / _SAMPLES
+    starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _SAMPLES))
+    others = [(each, each, each + min(_SAMPLE_PERIODS * period, stride)) for each in starts.tolist()]
+    # If every normal label expired, the fleet would train on nothing but faults.
+    if normal := [each for each in stretches if each.is_normal]:
+        enough = min(_NORMAL_PERIODS * period, STATISTICS_SECONDS)
+        best = max(normal, key=lambda each: (min(each.before - each.since, enough), each.before))
+        since = max(best.since, best.before - enough)
+        others.append((since, since, best.before))
+    return np.concatenate([faults, np.array(others, SPAN)])
+
+
+def fault_spans(stretches: Sequence[Stretch], period: float) -> Array:
+    """Return a `SPAN` for each fault that no later label overrides. An alarm is not a fault."""
     labels = [each for each in stretches if each.label != ALARM]
     edges = np.unique([(each.since, each.before) for each in labels])
     is_fault = np.zeros(len(edges), np.int8)
@@ -30,20 +52,20 @@ def kept_spans(stretches: Iterable[Stretch], period: float) -> Array:
     spans["onset"] = edges[steps > 0]
     spans["before"] = edges[steps < 0]
     lead = np.clip(spans["before"] - spans["onset"], _SHORTEST_LEAD * period, _LONGEST_LEAD * period)
-    spans["since"] = spans["onset"] - lead
+    spans["since"] = spans["onset"] - np.minimum(lead, STATISTICS_SECONDS)
     return spans
 
 
 def is_kept(times: Array, spans: Array) -> Array:
     """Return whether each Unix time is in one of the `kept_spans`."""
     begun = np.searchsorted(np.sort(spans["since"]), times, side="right")
-    ended = np.searchsorted(spans["before"], times, side="right")
+    ended = np.searchsorted(np.sort(spans["before"]), times, side="right")
     return begun > ended
 
 
 def distance_from_onset(times: Array, spans: Array) -> Array:
     """Return the seconds between each Unix time and the nearest beginning of a fault."""
-    onsets = np.concatenate([[-np.inf], spans["onset"], [np.inf]])
+    onsets = np.concatenate([[-np.inf], np.sort(spans["onset"]), [np.inf]])
     following = np.searchsorted(onsets, times)
     distance: Array = np.minimum(onsets[following] - times, times - onsets[following - 1])
     return distance

@@ -38,7 +38,9 @@ class Recording:
     Attributes:
         readings: an array of `READING` for each channel's name, in any order.
         stretches: alarms and labels. A later one overrides an earlier one.
+        serial: a number that differs from that of an erased machine with the same name; 0 for a log.
     """
 
     readings: dict[str, Array] = field(default_factory=dict)
     stretches: list[Stretch] = field(default_factory=list)
+    serial: int = 0

@@ -9,6 +9,7 @@ When the readings of a labeled fault expire or must make room, they move to the 
 from __future__ import annotations
 
 import logging
+import secrets
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -42,7 +43,8 @@ CREATE TABLE fault_readings (
 CREATE TABLE stretches (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, since REAL NOT NULL, until REAL NOT NULL, label TEXT NOT NULL
 );
-CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL);
+CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL, serial INTEGER);
+CREATE INDEX fault_times ON fault_readings (machine, latest, earliest);
 {CLOCK_SCHEMA}"""
 _ROWS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
 _SUFFIXES: Final = ("", "-wal", "-shm")
@@ -69,11 +71,13 @@ class Changes:
         readings: new readings, as in `Recording`.
         stretches: new labels and alarms. An alarm replaces a stored one that begins at the same time.
         state: what the machine's results must remember across a restart.
+        serial: as in `Recording`. It is stored once.
     """
 
     readings: dict[str, Array] = field(default_factory=dict)
     stretches: list[Stretch] = field(default_factory=list)
     state: bytes = b""
+    serial: int = 0
 
 
 class ReadingStore:
@@ -119,11 +123,17 @@ class ReadingStore:
         with storage_errors(self._path):
             return dict(self._db.execute("SELECT name, state FROM machines"))
 
-    def count_labels(self, machine: str) -> int:
-        """Return the number of a machine's labels."""
-        query = "SELECT count(*) FROM stretches WHERE machine = ? AND label != ?"
+    def serial(self, machine: str) -> int:
+        """Return a machine's `Recording.serial`, or a new one if it is not stored."""
         with storage_errors(self._path):
-            return int(self._db.execute(query, (machine, ALARM)).fetchone()[0])
+            stored = _serial(self._db, machine)
+        return secrets.randbits(48) if stored is None else stored
+
+    def count_labels(self, machine: str, since: float = 0.0) -> int:
+        """Return the number of a machine's labels that end after a Unix time."""
+        query = "SELECT count(*) FROM stretches WHERE machine = ? AND label != ? AND until > ?"
+        with storage_errors(self._path):
+            return int(self._db.execute(query, (machine, ALARM, since)).fetchone()[0])
 
     def open_alarm(self, machine: str) -> float | None:
         """Return the Unix time at which a machine's open alarm began, or None."""
@@ -205,8 +215,10 @@ class ReadingStore:
                 self._db.execute(same, (machine, stretch.since, ALARM))
             insert = "INSERT INTO stretches (machine, since, until, label) VALUES (?, ?, ?, ?)"
             self._db.execute(insert, (machine, *stretch))
-        upsert = "INSERT INTO machines (name, state) VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET state = ?"
-        self._db.execute(upsert, (machine, changes.state, changes.state))
+        upsert = (
+            "INSERT INTO machines (name, state, serial) VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET state = ?"
+        )
+        self._db.execute(upsert, (machine, changes.state, changes.serial, changes.state))
 
     def _used_bytes(self) -> int:
         query = "SELECT (page_count - freelist_count) * page_size FROM "
@@ -336,7 +348,18 @@ def read_recording(path: Path, machine: str, units: Mapping[str, str], *, old_fa
     ``old_faults`` adds the readings that are kept only because of a labeled fault.
     """
     with _snapshot(path) as db:
-        return Recording(_readings(db, machine, units, 0.0, old_faults=old_faults), _stretches(db, machine))
+        return Recording(
+            _readings(db, machine, units, 0.0, old_faults=old_faults),
+            _stretches(db, machine),
+            _serial(db, machine) or 0,
+        )
+
+
+def _serial(db: sqlite3.Connection, machine: str) -> int | None:
+    # A file from an older version lacks the column, or its value.
+    for _name, _state, *serial in db.execute("SELECT * FROM machines WHERE name = ?", (machine,)):
+        return next(filter(None, serial), 0)
+    return None
 
 
 def _has_fault_table(db: sqlite3.Connection) -> bool:

@@ -397,3 +397,15 @@ def test_only_the_three_longest_alarms_stay_out_of_training_and_an_open_one_is_a
     assert watching.run(rows(3) * [1.14, 1])["alarm"]
     flows = watching.examples().x[..., 0]
     assert (flows.min() < 95, flows.max() < 105) == (True, True)
+
+
+@pytest.mark.parametrize("is_calibrated_between", [False, True])
+def test_a_replaced_machine_learns_anew_after_forget(watching: Device, is_calibrated_between: bool) -> None:
+    watching.send("out/p1/label", label="forget")
+    if is_calibrated_between:
+        watching.calibrate()
+        assert watching.current.latest().about["machines"] == {}
+    assert watching.run(rows(220, size=50))["state"] == "learning"
+    watching.calibrate()
+    result = watching.run(rows(WINDOW, size=50))
+    assert (result["state"], result["alarm"]) == ("ok", False)

@@ -172,3 +172,17 @@ def test_one_message_on_a_real_broker_reaches_both_sensor_processes(tmp_path: Pa
         wait_until(lambda: list(map(labels, tasks)) == [["valve"], ["valve"]])
         pump.client.publish("fleetfed/d.faults/pump/label", '{"label": "forget"}')
         wait_until(lambda: list(map(labels, tasks)) == [[], []])
+
+
+def test_forget_passes_an_inbox_that_labels_have_filled(tasks, monkeypatch) -> None:
+    monkeypatch.setattr(sharing, "MOST_WAITING", 1)
+    with running(tasks[0]) as collector:
+        send(collector, "label", label="a", since=START, before=START + 1)
+        send(collector, "label", label="forget")
+    with running(tasks[1]):
+        pass
+    assert list_machines(tasks[1].store) == []
+
+
+def test_tasks_on_different_brokers_share_no_labels(tmp_path: Path) -> None:
+    assert setups(tmp_path, table() + table(task="b", port=2))[0].same_machines == ()

@@ -102,3 +102,19 @@ def test_a_drifting_channel_is_scaled_by_its_range() -> None:
 def test_a_machine_with_nothing_but_a_fault_has_no_statistics_and_does_not_train() -> None:
     found = examples("classifier", (0, 100, "worn"))
     assert (found.statistics, len(found.x)) == (None, 0)
+
+
+def test_a_fault_that_began_before_its_label_stays_out_of_its_own_statistics() -> None:
+    later = 5 * 86_400
+    values, times = np.r_[rows(300), rows(900, 50)], np.r_[np.arange(300), later + np.arange(900)]
+    ((_, own),) = examples("classifier", (later + 800, later + 900, "worn"), values=values, times=times).seasons
+    assert own.mean[0] == pytest.approx(100, rel=0.01)
+
+
+def test_long_alarms_of_old_faults_displace_no_recent_alarm() -> None:
+    later = 100 * 86_400
+    values, times = np.r_[rows(900), rows(100, 50)], np.r_[np.arange(600), later + np.arange(400)]
+    alarms = [(each, each + 200, ALARM) for each in (0, 200, 400)] + [(later + 300, later + 400, ALARM)]
+    own = examples("classifier", *alarms, values=values, times=times).statistics
+    assert own is not None
+    assert own.mean[0] == pytest.approx(100, rel=0.01)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.pumps import START
 
-from fleetfed.shared.data.readings.faults import is_kept, kept_spans
+from fleetfed.shared.data.readings.faults import fault_spans, is_kept, kept_spans
 from fleetfed.shared.data.readings.recording import ALARM, READING, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
 from fleetfed.shared.data.retention import RetentionClock
@@ -68,7 +68,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     ],
 )
 def test_a_span_covers_a_fault_that_is_not_overridden_and_a_bounded_time_before_it(labels, spans) -> None:
-    assert kept_spans([Stretch(*each) for each in labels], period=2).tolist() == spans
+    assert fault_spans([Stretch(*each) for each in labels], period=2).tolist() == spans
 
 
 def test_a_time_is_kept_if_one_span_contains_another() -> None:
@@ -82,7 +82,7 @@ def test_a_fault_and_the_time_before_it_outlast_other_readings_and_labels(store:
     store.label(2500, 2600, ALARM)
     for before in (1300, 2250, 3100):
         store.expire(before)
-    assert store.times() == [*range(1200, 2300), *range(3100, 4000)]
+    assert store.times() == [*range(1000, 2300), *range(3100, 4000)]
     assert store.labels() == ["valve", "normal"]
 
 
@@ -94,10 +94,11 @@ def test_a_retention_that_is_set_later_erases_old_faults(store: Store) -> None:
 
 @pytest.mark.parametrize(("since", "kept"), [(2200, []), (2250, range(1200, 2250))])
 def test_an_old_fault_is_erased_as_far_as_it_is_declared_normal(store: Store, since: int, kept: range) -> None:
+    store.label(3000, 4000, "normal")
     store.expire(5000)
     store.label(since, 2300, "normal")
     store.expire(5000)
-    assert store.times() == list(kept)
+    assert store.times() == [*kept, *range(3000, 4000)]
 
 
 def test_a_shorter_period_does_not_shorten_what_is_kept(store: Store) -> None:
@@ -128,3 +129,10 @@ def test_a_file_without_the_table_of_faults_is_readable_and_gets_it(store: Store
     with closing(Store(store.path)) as upgraded:
         upgraded.expire(5000)
         assert len(upgraded.times()) == 1100
+
+
+@pytest.mark.parametrize(("period", "share"), [(1, 0.005), (86_400, 1)])
+def test_a_sample_of_four_weeks_before_a_fault_is_kept_and_nothing_earlier(period, share) -> None:
+    spans, weeks = kept_spans([Stretch(START, START + 1, "valve")], period), 28 * 86_400
+    assert is_kept(START - np.arange(1, weeks, 10), spans).mean() == pytest.approx(share, abs=0.001)
+    assert spans["since"].min() >= START - weeks
