@@ -74,6 +74,7 @@ class Collector:
     Attributes:
         machines: the machines by name.
         skipped: the skipped input so far.
+        classes: the classes of the released model, if any. The caller sets them.
         has_news: whether a new machine or a label was stored. The caller resets it.
 
     Raises:
@@ -88,6 +89,7 @@ class Collector:
         self._decoder = Decoder(config)
         self.skipped = self._decoder.skipped
         self.machines: dict[str, Machine] = {}
+        self.classes: tuple[str, ...] = ()
         self.has_news = self._has_unsaved_news = False
         self._unsaved = 0
         self._saved_at, self._pause, self._forgot_at = now, _FIRST_PAUSE, 0.0
@@ -189,6 +191,12 @@ class Collector:
         if machine.labels >= MOST_LABELS:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
+        if self.classes and label.find_class(self.classes) is None:
+            # It is kept, because a detector or a later model can use it.
+            _log.warning(
+                "label %r is not one of the classes %r, so its stretch does not train", label.label, self.classes
+            )
+            self.skipped[LABELS, Cause.BAD_LABEL] += 1
         machine.labels += 1
         machine.unsaved.append(label)
         machine.monitor.on_label(label)

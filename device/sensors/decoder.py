@@ -140,7 +140,8 @@ def decode_label(message: Message, now: float) -> Stretch | None:
     if not isinstance(document, dict) or document.keys() - {"before"} != {"label", "since"}:
         raise SkippedError(Cause.BAD_LABEL)
     label = payloads.label_of(document["label"])
-    if not label:
+    # With times, `forget` would be kept as the name of a fault, and never expire.
+    if not label or label.lower() == "forget":
         raise SkippedError(Cause.BAD_LABEL)
     since = payloads.time_of(document, "since")
     before = now if document.get("before") is None else payloads.time_of(document, "before")

@@ -147,6 +147,7 @@ class SensorService:
             self._current = self._current or CurrentModel(self._release)
             if (model := self._current.latest()) is not self._model:
                 self._model, self._released = model, _window_of(model)
+                self._collector.classes = model.classes
         except NoReleaseError:
             return ""
         except ConfigError as error:

@@ -9,8 +9,8 @@ from typing import Final
 import numpy as np
 
 from fleetfed.sdk.backtest.playback import class_names
-from fleetfed.sdk.backtest.replay import FLEET, Backtest
-from fleetfed.sdk.backtest.summary import Summary, Table, percent
+from fleetfed.sdk.backtest.replay import ALONE, FLEET, Backtest
+from fleetfed.sdk.backtest.summary import Summary, Table, percent, verdict
 from fleetfed.shared.data.readings.examples import classify_stretches, label_windows
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.windows import row_of
@@ -70,6 +70,8 @@ def summarize(backtest: Backtest) -> Summary:
     scored = ", ".join(f"{count} of {name}" for name, count in figures[FLEET].windows.items())
     teachers = ", ".join(f"{backtest.taught[number]} on {name}" for number, name in enumerate(names))
     remarks = [f"Scored windows: {scored}.", f"Machines that trained: {teachers}."]
+    if ALONE in figures:
+        remarks.append(verdict(figures[FLEET].machines, figures[ALONE].machines))
     warnings = _check_labels(backtest)
     if len(figures[FLEET].windows) == 1:
         warnings.append(f"all scored windows are {names[frequent]}, so the figures say little. Label other classes too")
@@ -141,5 +143,7 @@ def _check_labels(backtest: Backtest) -> list[str]:
         )
     stretches = [each for log in backtest.logs.values() for each in log.recording.stretches]
     if unknown := {each.label for each, number in classify_stretches(stretches, card, Skipped()) if number < 0}:
-        warnings.append(f"the labels {first_names(sorted(unknown))} neither train nor count. Add them to `classes`")
+        warnings.append(
+            f"the labels {first_names(sorted(unknown))} neither train nor count. Correct them, or extend `classes`"
+        )
     return warnings

@@ -9,8 +9,8 @@ from typing import Final
 import numpy as np
 
 from fleetfed.sdk.backtest.playback import is_answered
-from fleetfed.sdk.backtest.replay import FLEET, Backtest, series_of
-from fleetfed.sdk.backtest.summary import Summary, Table, percent
+from fleetfed.sdk.backtest.replay import ALONE, FLEET, Backtest, series_of
+from fleetfed.sdk.backtest.summary import Summary, Table, percent, verdict
 from fleetfed.sdk.backtest.timeline import format_duration
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -67,10 +67,11 @@ def summarize(backtest: Backtest) -> Summary:
     if len(backtest.logs) > 1:
         cells = {kind: {name: _ratio(each) for name, each in figures[kind].machines.items()} for kind in figures}
         tables.append(Table.of(f"The error of each machine, {_RELATIVE}:", cells))
+    remarks = [verdict(_skills(figures[FLEET]), _skills(figures[ALONE]))] if ALONE in figures else []
     warnings = []
     if worse := [name for name, error in figures[FLEET].errors.items() if error >= figures[LAST_VALUE].errors[name]]:
         warnings.append(f"the forecaster does not beat the last value for {', '.join(worse)}. Use that value instead")
-    return Summary(figures=figures, tables=tables, warnings=warnings)
+    return Summary(figures=figures, tables=tables, remarks=remarks, warnings=warnings)
 
 
 def _count(
@@ -85,6 +86,10 @@ def _count(
         relative_error=_relative(total, np.sum(list(trivial.values()), axis=0)),
         machines={name: _relative(each, trivial[name]) for name, each in sums.items()},
     )
+
+
+def _skills(figures: ForecastFigures) -> dict[str, float]:
+    return {name: 1 - error for name, error in figures.machines.items() if error is not None}
 
 
 def _relative(errors: Array, trivial: Array) -> float | None:

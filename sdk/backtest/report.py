@@ -110,7 +110,7 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
         _list([*summary.remarks, *(f"Warning: {each}" for each in backtest.warnings + summary.warnings)]),
         "<h2>Assumptions</h2>",
         _list(notes),
-        f"<h2>Machines</h2><p>{_legend(backtest)}, and the learning time is gray.</p>",
+        f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>",
     ]
     by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
     if len(by_alarms) > _MOST_PLOTTED:
@@ -199,6 +199,8 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
         for spans, extent, color in marks:
             ranges = [(_dates(first), _dates(end) - _dates(first)) for first, end in spans]
             axes.broken_barh(ranges, extent, color=color, transform=axes.get_xaxis_transform())
+    releases = _dates(np.add(backtest.times.releases, backtest.times.starts[name]))
+    last.vlines(releases, 0, 1, transform=last.get_xaxis_transform(), color="gray", linestyle=":", linewidth=0.8)
     last.set_xlim(_dates(since), _dates(before))
     last.minorticks_off()
     last.xaxis.set_major_formatter(ConciseDateFormatter(last.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+_NOTICEABLE: Final = 0.01
 
 
 class Table(NamedTuple):
@@ -43,3 +45,11 @@ class Summary:
 def percent(share: float | None) -> str:
     """Format a share from 0 to 1."""
     return "-" if share is None else f"{100 * share:.1f} %"
+
+
+def verdict(fleet: Mapping[str, float], alone: Mapping[str, float]) -> str:
+    """Return a sentence on whether federation pays, from each machine's score. A higher score is better."""
+    gains = [fleet[name] - alone[name] for name in fleet]
+    better, worse = sum(each > _NOTICEABLE for each in gains), sum(each < -_NOTICEABLE for each in gains)
+    counts = f"Of {len(gains)} scored machines, {better} do better in the fleet than alone, and {worse} do worse."
+    return counts if sum(gains) > _NOTICEABLE * len(gains) else f"{counts} On average, federation does not pay here."

@@ -249,14 +249,10 @@ def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stret
 
 def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:
     """Return each stretch with the number of its class, or -1. Count the labels that name no class."""
-    # Everywhere else, the label 0 means normal.
-    classes = {} if card.normal_class else {str(number): number for number in range(card.classes)}
-    classes |= {name: number for number, name in enumerate(card.class_names)}
+    names = card.class_names or [str(number) for number in range(card.classes)]
     marks = []
     for stretch in stretches:
-        number = classes.get(stretch.label)
-        if number is None and stretch.is_normal:
-            number = card.normal_class
+        number = stretch.find_class(names)
         if number is None and stretch.label != ALARM:
             skipped[LABELS, Cause.BAD_LABEL] += 1
         marks.append((stretch, _LEFT_OUT if number is None else number))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.series import find_normal_class
 
 READING: Final = np.dtype([("time", "<f8"), ("value", "<f4")])
 """One reading: its Unix time in seconds, and its value in the channel's unit."""
@@ -29,6 +31,20 @@ class Stretch(NamedTuple):
     def is_normal(self) -> bool:
         """Whether the label declares the stretch free of faults."""
         return self.label.lower() in _NORMAL
+
+    def find_class(self, names: Sequence[str]) -> int | None:
+        """Return the number of the class that the label names in any case, or by its number; else None."""
+        if self.label in names:
+            return names.index(self.label)
+        lowered, normal = [name.lower() for name in names], find_normal_class(names)
+        if self.label.lower() in lowered:
+            return lowered.index(self.label.lower())
+        if self.is_normal and normal is not None:
+            return normal
+        # The label 0 means normal. If that class is not the first, numbers would mean two things.
+        if self.label.isdecimal() and int(self.label) < len(names) and not normal:
+            return int(self.label)
+        return None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

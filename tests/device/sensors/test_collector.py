@@ -409,3 +409,11 @@ def test_a_replaced_machine_learns_anew_after_forget(watching: Device, is_calibr
     watching.calibrate()
     result = watching.run(rows(WINDOW, size=50))
     assert (result["state"], result["alarm"]) == ("ok", False)
+
+
+@pytest.mark.parametrize(("label", "stored", "counted"), [("Worn", 1, 0), ("wron", 1, 1), ("forget", 0, 1)])
+def test_a_label_that_names_no_class_is_counted(device: Device, label: str, stored: int, counted: int) -> None:
+    device.run(rows(1))
+    device.collector.classes = ("normal", "worn")
+    device.send("out/p1/label", label=label, since=START)
+    assert (device.collector.machines["p1"].labels, sum(device.collector.skipped.values())) == (stored, counted)
