@@ -192,7 +192,7 @@ def build(
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
     from fleetfed.models import tflite_source, zoo
-    from fleetfed.models.builder.assembly import ON_DEVICE, ORIGIN_DROPPED, scaled_on_device, scaling_advice
+    from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, scaled_on_device, scaling_advice
     from fleetfed.models.sensors import description
 
     def tell(line: str) -> None:
@@ -347,7 +347,7 @@ def _diagnose_keras(
     source: str, given: dict[str, Any], y: object, *, has_data: bool
 ) -> tuple[Findings, BuiltModel | None]:
     from fleetfed.models import builder
-    from fleetfed.models.builder.assembly import describe_input
+    from fleetfed.models.assembly.built import describe_input
 
     _require_keras(source, given, purpose="checking a model")
     hints = {name: value for name, value in given.items() if name not in ("input_range", "class_names")}

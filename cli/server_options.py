@@ -75,7 +75,7 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     Raises:
         ConfigError: The model cannot be read or built.
     """
-    from fleetfed.models.builder.assembly import scaling_advice
+    from fleetfed.models.assembly.built import scaling_advice
     from fleetfed.sdk.data.sources import DataSource
     from fleetfed.sdk.models import as_run, targets_of
     from fleetfed.shared.data.config import DataConfig

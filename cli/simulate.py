@@ -84,7 +84,7 @@ def simulate(
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.models import tflite_source
-    from fleetfed.models.builder.assembly import describe_model
+    from fleetfed.models.assembly.built import describe_model
     from fleetfed.sdk import models
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.data.sources import DataSource

@@ -7,8 +7,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from fleetfed.models.builder.assembly import DEFAULT_BATCH, BuiltModel
-from fleetfed.models.builder.names import valid_name
+from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel
+from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError

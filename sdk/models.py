@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, tflite_source, zoo
-from fleetfed.models.builder.assembly import ON_DEVICE, ORIGIN_DROPPED, BuiltModel, InputRange, scaled_on_device
+from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, BuiltModel, InputRange, scaled_on_device
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.labels import given_names
 from fleetfed.models.sensors import description

@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.pictures import describe_pixels, describe_resizing
+from fleetfed.models.assembly.pictures import describe_pixels, describe_resizing
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.data import dataset

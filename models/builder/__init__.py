@@ -9,7 +9,7 @@ The build has these stages:
 4. `convert` runs the TFLite converter, `flatfile` and `encoding` rework the file, and `sentinels` finds the weights.
 5. `verify` compares the file with Keras, because a successful conversion may still be wrong.
    The `cache` keeps a verified file by its `fingerprint`, so that a later build skips stages 3 to 5.
-6. `assembly` completes the card and writes the weights. `fleetfed.models.importer` ends with the same step.
+6. `fleetfed.models.assembly` completes the card and writes the weights, as for every other builder.
 
 Example::
 
@@ -20,7 +20,8 @@ Example::
 
 from __future__ import annotations
 
-from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder.build import (
     BuiltPaths,
     build,
@@ -28,7 +29,6 @@ from fleetfed.models.builder.build import (
     build_to_directory,
 )
 from fleetfed.models.builder.check import Findings, check, diagnose, findings_of
-from fleetfed.models.builder.problems import CannotBuildError, Problem
 
 __all__ = [
     "BuiltModel",

@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from fleetfed.models.builder.assembly import DEFAULT_BATCH
+from fleetfed.models.assembly.built import DEFAULT_BATCH
 from fleetfed.models.builder.build import build_to_directory
 from fleetfed.shared.errors import ConfigError
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 import tensorflow as tf
 
-from fleetfed.models.builder.features import reason_not_to_cache
+from fleetfed.models.assembly.features import reason_not_to_cache
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import RANDOM, READ, Program

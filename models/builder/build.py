@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fleetfed.models.builder import cache
-from fleetfed.models.builder import source as sources
-from fleetfed.models.builder.assembly import (
+from fleetfed.models.assembly.built import (
     DEFAULT_BATCH,
     BuiltModel,
     InputRange,
@@ -28,10 +26,12 @@ from fleetfed.models.builder.assembly import (
     with_base,
     with_default_scaling,
 )
+from fleetfed.models.assembly.names import valid_name
+from fleetfed.models.assembly.pictures import describe_pixels
+from fleetfed.models.builder import cache
+from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import keras_settings, quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
-from fleetfed.models.builder.names import valid_name
-from fleetfed.models.builder.pictures import describe_pixels
 from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,

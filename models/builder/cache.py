@@ -111,6 +111,7 @@ def _toolchain() -> bytes:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             digest.update(f"{library} {importlib.metadata.version(library)}\n".encode())
     builder = Path(__file__).parent
-    for path in sorted([*builder.rglob("*.py"), *(builder.parents[1] / "shared" / "model").glob("*.py")]):
+    directories = builder, builder.parent / "assembly", builder.parents[1] / "shared" / "model"
+    for path in sorted(path for each in directories for path in each.rglob("*.py")):
         digest.update(path.read_bytes())
     return digest.digest()

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from fleetfed.models.assembly.built import BuiltModel
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder import source as sources
-from fleetfed.models.builder.assembly import BuiltModel
 from fleetfed.models.builder.environment import quiet
-from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.shared.model.card import Input, Output, TensorKind, metric_of
 
 if TYPE_CHECKING:

@@ -8,13 +8,13 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from fleetfed.models.assembly.flatfile import rework
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
+from fleetfed.models.assembly.sentinels import with_sentinels
 from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.environment import quiet_converter
-from fleetfed.models.builder.flatfile import rework
-from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.rejected import named_in
-from fleetfed.models.builder.sentinels import with_sentinels
 from fleetfed.models.builder.signatures import Signatures
 from fleetfed.shared.model.table import TensorSlot
 

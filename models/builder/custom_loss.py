@@ -9,8 +9,8 @@ from typing import Any, Final
 import numpy as np
 import tensorflow as tf
 
+from fleetfed.models.assembly.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.builder.objective import Head
-from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
 
 Tensor = Any
 

@@ -10,8 +10,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from fleetfed.models.builder.names import feed_names
-from fleetfed.models.builder.problems import CannotBuildError, Problem
+from fleetfed.models.assembly.names import feed_names
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.shared.model.arrays import identifier
 from fleetfed.shared.model.card import Input
 from fleetfed.shared.model.table import FLOAT32, INT32

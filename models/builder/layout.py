@@ -14,7 +14,7 @@ from typing import Any
 
 import keras
 
-from fleetfed.models.builder.problems import CannotBuildError, Problem
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder.trace import READ, Program
 from fleetfed.shared.model.card import TensorKind
 

@@ -23,12 +23,12 @@ from typing import Any
 import keras
 import numpy as np
 
+from fleetfed.models.assembly.names import targets_of
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder import custom_loss
 from fleetfed.models.builder.interface import Interface
 from fleetfed.models.builder.masks import find_padding
-from fleetfed.models.builder.names import targets_of
 from fleetfed.models.builder.objective import Head, Objective
-from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.shared.model.arrays import identifier
 from fleetfed.shared.model.card import Output, Task
 

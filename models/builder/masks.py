@@ -9,9 +9,9 @@ from typing import Any
 import keras
 import numpy as np
 
+from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder.interface import Interface
 from fleetfed.models.builder.layers import layers_of
-from fleetfed.models.builder.problems import CannotBuildError, Problem
 from fleetfed.shared.model.card import Padding
 
 

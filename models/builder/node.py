@@ -7,8 +7,8 @@ from typing import Any, Protocol
 
 import tensorflow as tf
 
+from fleetfed.models.assembly.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.noise import UniformNoise
-from fleetfed.models.builder.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.trace import READ, Program
 
 Tensor = Any

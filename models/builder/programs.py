@@ -10,13 +10,13 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from fleetfed.models.assembly.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.builder import noise, penalties, statistics
 from fleetfed.models.builder.interface import Interface, output_names, read_interface
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import Piece, lay_out
 from fleetfed.models.builder.losses import Hints, choose_objective
 from fleetfed.models.builder.objective import Head, Objective
-from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.builder.rejected import rejected_operations
 from fleetfed.models.builder.replay import missing_rules
 from fleetfed.models.builder.trace import Program

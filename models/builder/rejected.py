@@ -11,8 +11,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from fleetfed.models.assembly.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.environment import quiet_converter
-from fleetfed.models.builder.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.replay import copied
 from fleetfed.models.builder.rules import BACKWARD, FORWARD
 from fleetfed.models.builder.trace import READ, Program

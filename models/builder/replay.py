@@ -12,9 +12,9 @@ from typing import Any
 
 import tensorflow as tf
 
+from fleetfed.models.assembly.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.node import Node, Part
 from fleetfed.models.builder.noise import UniformNoise
-from fleetfed.models.builder.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.rules import BACKWARD, FORWARD
 from fleetfed.models.builder.rules.table import as_list
 from fleetfed.models.builder.trace import READ, Program

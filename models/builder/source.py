@@ -13,9 +13,9 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
+from fleetfed.models.assembly.names import valid_name
+from fleetfed.models.assembly.problems import reason_of
 from fleetfed.models.builder.environment import quiet, require_tensorflow
-from fleetfed.models.builder.names import valid_name
-from fleetfed.models.builder.problems import reason_of
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import plugins

@@ -19,11 +19,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.models.assembly.samples import as_examples, distance, random_targets
 from fleetfed.models.builder import reference
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import cut
 from fleetfed.models.builder.programs import Programs
-from fleetfed.models.builder.samples import as_examples, distance, random_targets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import part_of

@@ -10,7 +10,7 @@ import copy
 from dataclasses import replace
 from typing import Any, Final
 
-from fleetfed.models.builder.flatfile import protect_views
+from fleetfed.models.assembly.flatfile import protect_views
 from fleetfed.models.export import folding, fusing, lowering
 from fleetfed.models.export.graph import Graph, constants, parse, write
 from fleetfed.models.export.standardization import remove_standardization

@@ -9,8 +9,10 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.assembly import BuiltModel, assemble
-from fleetfed.models.builder.problems import CannotBuildError
+from fleetfed.models.assembly.built import BuiltModel, assemble
+from fleetfed.models.assembly.problems import CannotBuildError
+from fleetfed.models.autodiff.program import Program
+from fleetfed.models.autodiff.signatures import write_program
 from fleetfed.models.importer import head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
@@ -21,9 +23,7 @@ from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interfac
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.models.importer.origin import RELEASES_TRAINABLE, attach_original
 from fleetfed.models.importer.original import Original, settled
-from fleetfed.models.importer.program import Program
 from fleetfed.models.importer.rehearsal import attach_examples
-from fleetfed.models.importer.signatures import write_program
 from fleetfed.models.importer.support import choose_outputs, find_problems
 from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.errors import ConfigError

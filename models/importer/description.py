@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from fleetfed.models.builder.assembly import check_names, describe_input
-from fleetfed.models.builder.pictures import describe_pixels
+from fleetfed.models.assembly.built import check_names, describe_input
+from fleetfed.models.assembly.pictures import describe_pixels
 from fleetfed.models.importer.interface import End, describe_inputs, describe_outputs
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network

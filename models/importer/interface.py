@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.models.builder.names import feed_names, targets_of
+from fleetfed.models.assembly.names import feed_names, targets_of
 from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.rules.shapes import PASSING
 from fleetfed.shared.errors import ConfigError

@@ -14,9 +14,9 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel
+from fleetfed.models.assembly.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.builder.environment import uncollected
-from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import FleetFedError
 

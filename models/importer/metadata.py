@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.flatfile import content_of
+from fleetfed.models.assembly.flatfile import content_of
 from fleetfed.models.importer.network import parse_original
 from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.pixels import Pixels

@@ -12,7 +12,7 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.flatfile import kind_of, needed_operators
+from fleetfed.models.assembly.flatfile import kind_of, needed_operators
 from fleetfed.models.export.graph import parse
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.flatbuffer import address_of

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.graph import File, Graph
-from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.autodiff.graph import File, Graph
+from fleetfed.models.autodiff.program import Weight
+from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network, Node
-from fleetfed.models.importer.program import Weight
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import TensorKind

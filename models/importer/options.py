@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fleetfed.models.builder.assembly import DEFAULT_BATCH, InputRange, check_options
+from fleetfed.models.assembly.built import DEFAULT_BATCH, InputRange, check_options
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 

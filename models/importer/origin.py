@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.importer.interface import End
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import ABSENT, Network, parse_original

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fleetfed.models.builder.flatfile import needed_operators
+from fleetfed.models.assembly.flatfile import needed_operators
 from fleetfed.models.export.graph import encode
 from fleetfed.models.importer.network import Network, parse_original
 from fleetfed.shared.errors import ConfigError

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.importer.interface import describe_outputs
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.original import Original

@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 from ai_edge_litert.schema_py_generated import ActivationFunctionType as Activation
 
-from fleetfed.models.importer.autodiff.functions import clip, tanh
-from fleetfed.models.importer.autodiff.graph import Graph
-from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor
+from fleetfed.models.autodiff.functions import clip, tanh
+from fleetfed.models.autodiff.graph import Graph
+from fleetfed.models.autodiff.tensor import HUGE, Tensor
 from fleetfed.models.importer.network import LSTM, Network, Node
 from fleetfed.models.importer.rules import RULES, Call
 from fleetfed.models.importer.rules.shapes import PASSING

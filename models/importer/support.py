@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from fleetfed.models.builder.problems import Problem
+from fleetfed.models.assembly.problems import Problem
 from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
 from fleetfed.models.importer.object_detectors import name_object_detector
 from fleetfed.models.importer.rules import RULES

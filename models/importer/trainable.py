@@ -9,14 +9,14 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.features import reason_not_to_cache
-from fleetfed.models.importer.autodiff.graph import Graph
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis
-from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.assembly.features import reason_not_to_cache
+from fleetfed.models.autodiff.graph import Graph
+from fleetfed.models.autodiff.program import Base, Program, Variables, Weight
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis
+from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.interface import End, last_operator
 from fleetfed.models.importer.layers import Layer, gain_of
 from fleetfed.models.importer.network import LSTM, Network, Node
-from fleetfed.models.importer.program import Base, Program, Variables, Weight
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import FEATURES, Input, Task

@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.samples import distance, random_targets
-from fleetfed.models.importer.autodiff.graph import File, Graph
-from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor
+from fleetfed.models.assembly.samples import distance, random_targets
+from fleetfed.models.autodiff.graph import File, Graph
+from fleetfed.models.autodiff.tensor import HUGE, Tensor
 from fleetfed.models.importer.interface import End
 from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay

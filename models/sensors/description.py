@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Annotated, Final
 
 from fleetfed.models import keras_source, tflite_source
-from fleetfed.models.builder.assembly import BuiltModel, check_names, scaled_on_device
-from fleetfed.models.builder.names import valid_name
+from fleetfed.models.assembly.built import BuiltModel, check_names, scaled_on_device
+from fleetfed.models.assembly.names import valid_name
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Scaling

@@ -1,4 +1,4 @@
-"""The built-in detector, forecaster and classifier. They are written with the importer's primitives.
+"""The built-in detector, forecaster and classifier. They are written with the primitives of `autodiff`.
 
 None needs statistics of the fleet. The detector takes values that each device has standardized, and so does a
 classifier with a normal class. The others scale each window by its own spread, and by the ranges in the card.
@@ -12,13 +12,13 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.builder.assembly import DEFAULT_BATCH, BuiltModel, assemble
-from fleetfed.models.importer.autodiff import functions as f
-from fleetfed.models.importer.autodiff.products import matmul
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis, take, transpose
-from fleetfed.models.importer.autodiff.tensor import Tensor, total
-from fleetfed.models.importer.program import Program, Variables, Weight
-from fleetfed.models.importer.signatures import write_program
+from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
+from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.products import matmul
+from fleetfed.models.autodiff.program import Program, Variables, Weight
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take, transpose
+from fleetfed.models.autodiff.signatures import write_program
+from fleetfed.models.autodiff.tensor import Tensor, total
 from fleetfed.models.zoo import initial_weights
 from fleetfed.shared.data.own_statistics import DEVIATIONS_IN_RANGE
 from fleetfed.shared.model.arrays import Array

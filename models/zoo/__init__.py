@@ -13,7 +13,7 @@ from importlib import resources
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.assembly import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import write_weights

@@ -12,7 +12,7 @@ from fleetfed_testing.small_models import with_output
 
 import fleetfed
 from fleetfed.cli import model as model_commands
-from fleetfed.models.builder.assembly import assemble
+from fleetfed.models.assembly.built import assemble
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights

@@ -10,10 +10,10 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.importer.autodiff import functions as f
-from fleetfed.models.importer.autodiff.graph import options
-from fleetfed.models.importer.autodiff.products import matmul
-from fleetfed.models.importer.autodiff.tensor import Tensor, record, sign, total, unary
+from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.graph import options
+from fleetfed.models.autodiff.products import matmul
+from fleetfed.models.autodiff.tensor import Tensor, record, sign, total, unary
 from fleetfed.models.importer.rules.table import RULES, Call, aligned, axis_of, rule
 
 _ERFC: Final = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592)

@@ -9,11 +9,11 @@ from functools import reduce
 import numpy as np
 from ai_edge_litert.schema_py_generated import Padding
 
-from fleetfed.models.importer.autodiff.functions import maximum
-from fleetfed.models.importer.autodiff.graph import options
-from fleetfed.models.importer.autodiff.products import Window, convolve, flip, look_up, matmul
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
-from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor, spread, total
+from fleetfed.models.autodiff.functions import maximum
+from fleetfed.models.autodiff.graph import options
+from fleetfed.models.autodiff.products import Window, convolve, flip, look_up, matmul
+from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
+from fleetfed.models.autodiff.tensor import HUGE, Tensor, spread, total
 from fleetfed.models.importer.rules.table import Call, aligned, axis_of, rule
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from ai_edge_litert.schema_py_generated import ActivationFunctionType
 
-from fleetfed.models.importer.autodiff.functions import clip, sigmoid, tanh
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut_axis, transpose
-from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.autodiff.functions import clip, sigmoid, tanh
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis, transpose
+from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.network import LSTM
 from fleetfed.models.importer.rules.layers import dense
 from fleetfed.models.importer.rules.table import Call, rule

@@ -7,8 +7,8 @@ import math
 import numpy as np
 from ai_edge_litert.schema_py_generated import MirrorPadMode
 
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, pad, take, transpose
-from fleetfed.models.importer.autodiff.tensor import HUGE, Tensor, spread
+from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, pad, take, transpose
+from fleetfed.models.autodiff.tensor import HUGE, Tensor, spread
 from fleetfed.models.importer.rules.table import Call, axis_of, rule
 
 PASSING = frozenset({"DEQUANTIZE", "EXPAND_DIMS", "QUANTIZE", "RESHAPE", "SQUEEZE"})

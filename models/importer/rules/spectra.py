@@ -6,9 +6,9 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.importer.autodiff.functions import sqrt, square
-from fleetfed.models.importer.autodiff.products import matmul
-from fleetfed.models.importer.autodiff.tensor import Tensor, total
+from fleetfed.models.autodiff.functions import sqrt, square
+from fleetfed.models.autodiff.products import matmul
+from fleetfed.models.autodiff.tensor import Tensor, total
 from fleetfed.models.importer.rules.table import Call, rule
 
 COMPLEX: Final = frozenset({"RFFT2D", "COMPLEX_ABS", "RESHAPE", "SQUEEZE", "EXPAND_DIMS"})

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.network import Network, Node
 
 Rule = Callable[..., Tensor | list[Tensor]]

@@ -7,11 +7,11 @@ import pytest
 from fleetfed_testing.gradient_cases import tf
 from fleetfed_testing.replayed_models import MARKS, L, model_of
 
+from fleetfed.models.assembly.problems import CannotBuildError
+from fleetfed.models.assembly.sentinels import locate
 from fleetfed.models.builder.convert import convert
-from fleetfed.models.builder.problems import CannotBuildError
 from fleetfed.models.builder.programs import trace_model
 from fleetfed.models.builder.rules import FORWARD
-from fleetfed.models.builder.sentinels import locate
 from fleetfed.shared.errors import ConfigError
 
 pytestmark = MARKS

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from fleetfed_testing.replayed_models import MARKS, L, keras
 
+from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.builder.interface import read_interface
 from fleetfed.models.builder.masks import find_padding
-from fleetfed.models.builder.problems import CannotBuildError
 from fleetfed.shared.model.card import Padding
 
 pytestmark = MARKS

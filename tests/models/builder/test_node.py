@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from fleetfed_testing.gradient_cases import MARKS, tf
 
+from fleetfed.models.assembly.problems import UnsupportedOperationError
 from fleetfed.models.builder.node import Node
-from fleetfed.models.builder.problems import UnsupportedOperationError
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import Program
 

@@ -7,8 +7,8 @@ import re
 import pytest
 from fleetfed_testing.replayed_models import MARKS, L, keras
 
+from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.builder.precision import computing_in
-from fleetfed.models.builder.problems import CannotBuildError
 from fleetfed.models.builder.programs import trace_model
 
 pytestmark = MARKS

@@ -5,7 +5,7 @@ import pytest
 from fleetfed_testing.imported_cases import OPTIMIZERS, leave_and_check
 from fleetfed_testing.operator_cases import MARKS, Weights, convert, stored_values, tf
 
-from fleetfed.models.builder.samples import as_examples, random_targets
+from fleetfed.models.assembly.samples import as_examples, random_targets
 from fleetfed.models.importer.build import build
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.arrays import join, part_of

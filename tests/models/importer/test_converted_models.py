@@ -7,7 +7,7 @@ import pytest
 from fleetfed_testing.operator_cases import MARKS, Weights, tf
 
 from fleetfed.models import zoo
-from fleetfed.models.builder.samples import distance
+from fleetfed.models.assembly.samples import distance
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.integer import make_integer_file

@@ -3,9 +3,9 @@ import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, imported, perceptron
 from fleetfed_testing.small_graphs import Writer, numbers
 
+from fleetfed.models.autodiff.functions import tanh
+from fleetfed.models.autodiff.tensor import record, unary
 from fleetfed.models.export.graph import Operator
-from fleetfed.models.importer.autodiff.functions import tanh
-from fleetfed.models.importer.autodiff.tensor import record, unary
 from fleetfed.models.importer.rules import RULES
 from fleetfed.shared.errors import ConfigError
 

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.deployed import imported, perceptron
 
 from fleetfed.models import zoo
-from fleetfed.models.builder.assembly import BuiltModel, with_default_scaling
+from fleetfed.models.assembly.built import BuiltModel, with_default_scaling
 from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local.standardize import needed
 from fleetfed.shared.model.card import Scaling

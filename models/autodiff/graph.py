@@ -10,8 +10,8 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.encoding import encode
-from fleetfed.models.builder.flatfile import code_of, needed_operators, protect_views
+from fleetfed.models.assembly.encoding import encode
+from fleetfed.models.assembly.flatfile import code_of, needed_operators, protect_views
 from fleetfed.shared.errors import ConfigError
 
 Shape = tuple[int, ...]

@@ -11,8 +11,8 @@ from typing import Any, Final
 import numpy as np
 from ai_edge_litert.schema_py_generated import ActivationFunctionType
 
-from fleetfed.models.importer.autodiff.axes import merge_broadcast, merged
-from fleetfed.models.importer.autodiff.graph import Graph, Shape, Value, options
+from fleetfed.models.autodiff.axes import merge_broadcast, merged
+from fleetfed.models.autodiff.graph import Graph, Shape, Value, options
 
 HUGE: Final = 1e30
 """Stands for infinity, whose product with 0 would be NaN."""

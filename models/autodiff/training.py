@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from functools import cache, partial
 from typing import Any, Final
 
-from fleetfed.models.importer.autodiff import functions as f
-from fleetfed.models.importer.autodiff.graph import Graph
-from fleetfed.models.importer.autodiff.tensor import Tensor, elementwise, record, spread, total, unary, untaped, watch
-from fleetfed.models.importer.program import Variables, Weight
+from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.graph import Graph
+from fleetfed.models.autodiff.program import Variables, Weight
+from fleetfed.models.autodiff.tensor import Tensor, elementwise, record, spread, total, unary, untaped, watch
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS, MOMENTUM
 from fleetfed.shared.model.write_back import EPSILON

@@ -6,8 +6,8 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models import zoo
-from fleetfed.models.builder import flatfile
-from fleetfed.models.builder.encoding import encode, plain
+from fleetfed.models.assembly import flatfile
+from fleetfed.models.assembly.encoding import encode, plain
 
 
 def parse(data):

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.samples import as_examples, distance
+from fleetfed.models.assembly.samples import as_examples, distance
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.attachments import Span
@@ -202,7 +202,7 @@ def scaling_advice(card: ModelCard) -> str:
 
 def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...]) -> ModelCard:
     """Return the card of a file whose frozen base has its own signature. See `Features` for the arguments."""
-    from fleetfed.models.builder.signature_hash import signature_hash
+    from fleetfed.models.assembly.signature_hash import signature_hash
 
     features = Features(size=size, inputs=inputs, sha256=signature_hash(data, "base"))
     return replace(card, features=features, signatures=tuple(sorted(SIGNATURES + BASE_SIGNATURES)))
@@ -222,7 +222,7 @@ def assemble(
     Raises:
         ConfigError: devices could not read the card, or packing changes the output too much.
     """
-    from fleetfed.models.builder.frozen import store
+    from fleetfed.models.assembly.frozen import store
 
     card.check_readable()
     exact = _with_weights(data, card, weights)

@@ -10,9 +10,9 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.encoding import encode
-from fleetfed.models.builder.flatfile import content_of, kind_of
-from fleetfed.models.builder.sentinels import locate
+from fleetfed.models.assembly.encoding import encode
+from fleetfed.models.assembly.flatfile import content_of, kind_of
+from fleetfed.models.assembly.sentinels import locate
 from fleetfed.shared.model.table import TensorSlot
 
 _SMALL = 1024

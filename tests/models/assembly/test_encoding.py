@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from fleetfed_testing.small_graphs import append, graph_of
 
-from fleetfed.models.builder.encoding import encode, plain
+from fleetfed.models.assembly.encoding import encode, plain
 from fleetfed.models.export import graph
 
 

@@ -11,9 +11,9 @@ import numpy as np
 from ai_edge_litert.schema_py_generated import Padding
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.graph import Value, options
-from fleetfed.models.importer.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, transpose
-from fleetfed.models.importer.autodiff.tensor import Gradient, Tensor, elementwise, record, spread, total
+from fleetfed.models.autodiff.graph import Value, options
+from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, transpose
+from fleetfed.models.autodiff.tensor import Gradient, Tensor, elementwise, record, spread, total
 
 _MOST_CHANNELS: Final = 4096
 """Of a depthwise convolution whose kernel changes. Beyond 4,832, both runtimes never finish it."""

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fleetfed.models.importer.autodiff.graph import options
-from fleetfed.models.importer.autodiff.tensor import Tensor, broadcasting, elementwise, record, sign, total, unary
+from fleetfed.models.autodiff.graph import options
+from fleetfed.models.autodiff.tensor import Tensor, broadcasting, elementwise, record, sign, total, unary
 
 _CLIPS: Final = {(0.0, math.inf): "RELU", (0.0, 6.0): "RELU6", (-1.0, 1.0): "RELU_N1_TO_1"}
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from fleetfed.models.builder.problems import reason_of
+from fleetfed.models.assembly.problems import reason_of
 
 LAYER = (
     "Exception encountered when calling Mine.call().\n\n\x1b[1m{}\x1b[0m\n\nArguments received by Mine.call():\n  x=1"

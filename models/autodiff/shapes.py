@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.models.importer.autodiff.axes import merge_unchanged, merged
-from fleetfed.models.importer.autodiff.graph import options
-from fleetfed.models.importer.autodiff.tensor import Gradient, Tensor, record, spread, total
+from fleetfed.models.autodiff.axes import merge_unchanged, merged
+from fleetfed.models.autodiff.graph import options
+from fleetfed.models.autodiff.tensor import Gradient, Tensor, record, spread, total
 
 _MOST_AXES: Final = 5
 """Of a tensor that the runtimes pad or slice."""

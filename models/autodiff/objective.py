@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from fleetfed.models.importer.autodiff import functions as f
-from fleetfed.models.importer.autodiff.graph import Graph, options
-from fleetfed.models.importer.autodiff.products import one_hot
-from fleetfed.models.importer.autodiff.tensor import Tensor, total
-from fleetfed.models.importer.program import Program
+from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.graph import Graph, options
+from fleetfed.models.autodiff.products import one_hot
+from fleetfed.models.autodiff.program import Program
+from fleetfed.models.autodiff.tensor import Tensor, total
 from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric

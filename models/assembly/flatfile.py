@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
-from fleetfed.models.builder.encoding import encode, plain
+from fleetfed.models.assembly.encoding import encode, plain
 
 _LINKS = ("initSubgraphIndex", "condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
 _PRODUCT = schema.BuiltinOperator.BATCH_MATMUL

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.autodiff.functions import rsqrt, square
-from fleetfed.models.importer.autodiff.graph import Graph
-from fleetfed.models.importer.autodiff.tensor import Tensor
+from fleetfed.models.autodiff.functions import rsqrt, square
+from fleetfed.models.autodiff.graph import Graph
+from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.shared.model.card import Input, Output, TensorKind
 from fleetfed.shared.model.write_back import EPSILON, NORMALIZATION
 

@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.builder.assembly import with_base
-from fleetfed.models.builder.sentinels import with_sentinels
-from fleetfed.models.importer.autodiff.functions import step
-from fleetfed.models.importer.autodiff.graph import File, Graph
-from fleetfed.models.importer.autodiff.tensor import Tensor, backward, total
-from fleetfed.models.importer.objective import Objective, as_output, rehearsal_losses, scalar_sum
-from fleetfed.models.importer.program import Program, Variables
-from fleetfed.models.importer.training import ADAM, SGD, TrainingVariables
+from fleetfed.models.assembly.built import with_base
+from fleetfed.models.assembly.sentinels import with_sentinels
+from fleetfed.models.autodiff.functions import step
+from fleetfed.models.autodiff.graph import File, Graph
+from fleetfed.models.autodiff.objective import Objective, as_output, rehearsal_losses, scalar_sum
+from fleetfed.models.autodiff.program import Program, Variables
+from fleetfed.models.autodiff.tensor import Tensor, backward, total
+from fleetfed.models.autodiff.training import ADAM, SGD, TrainingVariables
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind, file_fields
 from fleetfed.shared.model.optimizers import ADAM_CONSTANTS

@@ -7,8 +7,8 @@ from typing import Any
 
 from ai_edge_litert import schema_py_generated as schema
 
-from fleetfed.models.builder.encoding import plain
-from fleetfed.models.builder.flatfile import content_of, kind_of
+from fleetfed.models.assembly.encoding import plain
+from fleetfed.models.assembly.flatfile import content_of, kind_of
 
 
 def signature_hash(data: bytes, name: str) -> bytes:
