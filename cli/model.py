@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from fleetfed.sdk.preview import Preview
 
 _PUBLISH_TIMEOUT = 120.0
-_IMPORT_OPTIONS: Final = ("examples", "rehearse", "last_layers", "classes", "add_classes", "outputs")
+_IMPORT_OPTIONS: Final = ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
@@ -83,7 +83,15 @@ _import_options = combined(
         "--last-layers",
         type=click.IntRange(1),
         metavar="N",
-        help="For a .tflite: train only the last N layers.  [default: all]",
+        help="For a .tflite: train only the last N layers.  [default: all, or 1 in each branch of an SSD, and 2 of a "
+        "YOLO]",
+    ),
+    click.option(
+        "--train-class",
+        "train_classes",
+        multiple=True,
+        metavar="CLASS",
+        help="For an object detector: a class that the devices label, by name or number. Only these learn. Repeatable.",
     ),
     click.option(
         "--classes", type=click.IntRange(2), metavar="N", help="For a .tflite: replace the head by one with N classes."
@@ -275,7 +283,8 @@ def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
     reject_other_formats(source)
     if given.keys() & _IMPORT_OPTIONS:
         raise click.UsageError(
-            "--examples, --rehearse, --last-layers, --classes, --add-classes and --output apply only to a .tflite file"
+            "--examples, --rehearse, --last-layers, --train-class, --classes, --add-classes and --output "
+            "apply only to a .tflite file"
         )
     extras.require("model", "tensorflow", purpose=purpose)
 

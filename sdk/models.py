@@ -41,6 +41,7 @@ def build(
     examples: Any = None,
     rehearse: bool = False,
     last_layers: int = 0,
+    train_classes: Sequence[str | int] = (),
     classes: int = 0,
     add_classes: int = 0,
     outputs: Sequence[str | int] = (),
@@ -77,7 +78,9 @@ def build(
             batch normalization.
         rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
             then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
-        last_layers: For a .tflite: how many layers at the end learn. Defaults to all.
+        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, or to 1 in each branch of an
+            SSD, and 2 of a YOLO.
+        train_classes: For an object detector: the classes that the devices label, by name or number. Only these learn.
         classes: For a .tflite: the number of classes of a new head.
         add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.
         outputs: For a .tflite: the outputs or tensors to train up to, by name or number. Defaults to all outputs.
@@ -103,9 +106,8 @@ def build(
     if isinstance(model, str | Path):
         reject_other_formats(str(model))
     if isinstance(model, str | Path) and tflite_source.is_tflite(model):
-        listed = [outputs] if isinstance(outputs, str | int) else outputs
-        return _import(Path(model), **options | {"outputs": list(map(str, listed))})
-    for key in ("examples", "rehearse", "last_layers", "classes", "add_classes", "outputs"):
+        return _import(Path(model), **options | {"outputs": _texts(outputs), "train_classes": _texts(train_classes)})
+    for key in ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs"):
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
     # Imported late, since it needs TensorFlow.
@@ -118,6 +120,10 @@ def build(
     )
     _warn(built.notes)
     return Run(model=built.data, card=built.card)
+
+
+def _texts(given: Sequence[str | int] | int) -> list[str]:
+    return [str(given)] if isinstance(given, str | int) else list(map(str, given))
 
 
 def _import(path: Path, **options: Any) -> Run:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from fleetfed.shared.model.card import MOST_FEATURES
-
+USUAL_FEATURES: Final = 1 << 18
+"""The limit for a model that could pool its features. An object detector cannot."""
 _LEAST_WORK: Final = 100_000
 _WORK_PER_FEATURE: Final = 50
 """Reading an example from the cache takes as long as `_LEAST_WORK` multiplications, or this many for each value."""
@@ -13,17 +13,18 @@ _LEAST_SHARE: Final = 0.25
 """The part of a forward pass below which a base saves too little for the disk that it takes."""
 
 
-def reason_not_to_cache(size: int, work: float, total_work: float) -> str:
+def reason_not_to_cache(size: int, work: float, total_work: float, most: int = USUAL_FEATURES) -> str:
     """Return why a cache is not worth its disk space, or an empty string if it is.
 
     Args:
         size: the number of the base's output values for one example.
         work: the base's multiplications for one example.
         total_work: those of the whole forward pass.
+        most: the largest size.
     """
-    if size > MOST_FEATURES:
+    if size > most:
         return (
-            f"its outputs take {4 * size:,} bytes per example, and the limit is {4 * MOST_FEATURES:,}. "
+            f"its outputs take {4 * size:,} bytes per example, and the limit is {4 * most:,}. "
             "End it with a pooling layer"
         )
     if work < max(_LEAST_WORK, _WORK_PER_FEATURE * size):

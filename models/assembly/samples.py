@@ -18,6 +18,11 @@ def random_targets(card: ModelCard, count: int, rng: np.random.Generator) -> Arr
 
 def _random_target(output: Output, count: int, rng: np.random.Generator) -> Array:
     shape = (count, *(output.target_shape or ()))
+    if output.objects:
+        boxes = np.zeros(shape, np.float32)
+        boxes[:, 0] = rng.uniform(0.3, 0.6, (count, 5))
+        boxes[:, 0, 0] = rng.choice(output.objects.trained, count)
+        return boxes
     match output.task:
         case Task.CLASSIFICATION:
             labels = rng.integers(0, output.classes, shape).astype(np.int32)

@@ -6,9 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.box_loss import box_losses
 from fleetfed.models.autodiff.graph import Graph, options
 from fleetfed.models.autodiff.products import one_hot
 from fleetfed.models.autodiff.program import Program
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis
 from fleetfed.models.autodiff.tensor import Tensor, total
 from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
@@ -51,6 +53,9 @@ class Objective:
         losses = []
         for output, each in zip(self._outputs, scores, strict=True):
             target = self._targets[output.name]
+            if output.objects:
+                losses.append(box_losses(each, target, output.objects))
+                continue
             loss = (
                 _cross_entropy(output, each, target)
                 if output.classes
@@ -75,10 +80,14 @@ def rehearsal_losses(output: Output, scores: Tensor) -> tuple[Tensor, Tensor]:
     """Add the inputs for rehearsal to a graph. Return each example's loss against the original, and `IS_REHEARSED`.
 
     Both have the shape (n,). The loss is that of Hinton et al. 2015, "Distilling the Knowledge in a Neural Network".
+    An object detector has its usual loss, with the original's detections as labels.
     """
     graph = scores.graph
-    original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS, output.shape, batched=True)) * (1 / _TEMPERATURE)
+    original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS, output.rehearsed_shape, batched=True))
     is_rehearsed = Tensor.of(graph, graph.input(IS_REHEARSED, (), batched=True))
+    if output.objects:
+        return box_losses(scores, original, output.objects), is_rehearsed
+    original = original * (1 / _TEMPERATURE)
     softened = scores * (1 / _TEMPERATURE)
     if _is_binary(output):
         loss = f.softplus(softened) - softened * f.sigmoid(original)
@@ -98,6 +107,8 @@ def _is_binary(output: Output) -> bool:
 
 def as_output(output: Output, scores: Tensor) -> Tensor:
     """Return what inference returns for the scores of an output."""
+    if output.objects:
+        return concatenate([cut_axis(scores, 2, 0, 4), f.sigmoid(cut_axis(scores, 2, 4, None))], 2)
     if not output.probabilities:
         return scores
     return f.sigmoid(scores) if _is_binary(output) else f.softmax(scores)

@@ -10,6 +10,7 @@
 6. `verify` compares the result with the original, and its gradient with a difference quotient.
 7. `origin` attaches the original file, and `rehearsal` the examples if the user wants that.
 
+For an object detector, `objects` replaces stage 3.
 `description` adds the `pixel_range` and the class names, from the options or the file's `metadata`.
 `fleetfed.shared.model.write_back` puts trained weights into the original file again.
 """

@@ -16,10 +16,13 @@ from fleetfed.models.autodiff.signatures import write_program
 from fleetfed.models.importer import head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
-from fleetfed.models.importer.interface import describe_outputs
+from fleetfed.models.importer.interface import End, describe_outputs
 from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained
 from fleetfed.models.importer.network import Network, read_network
 from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
+from fleetfed.models.importer.objects.branches import choose_layers
+from fleetfed.models.importer.objects.families import Family, find_family
+from fleetfed.models.importer.objects.program import choose_classes, describe_training, make_program
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.models.importer.origin import RELEASES_TRAINABLE, attach_original
 from fleetfed.models.importer.original import Original, settled
@@ -28,8 +31,9 @@ from fleetfed.models.importer.support import choose_outputs, find_problems
 from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.card import ModelCard, Output, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
+from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
@@ -52,8 +56,12 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
             options.
     """
     original = choose_outputs(read_network(data), options.outputs)
+    if family := find_family(data, original):
+        return _build_object_detector(data, original, family, options)
     if problems := find_problems(original):
         raise CannotBuildError(options.name, problems)
+    if options.train_classes:
+        raise ConfigError("it is not an object detector. Omit --train-class")
     is_trained = not looks_untrained(original, find_layers(original))
     described = Description(data, original, options)
     inputs = described.inputs(is_trained=is_trained)
@@ -100,10 +108,56 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     if options.has_new_head:
         built = built.with_notes(f"The new head does not fit the original file. {RELEASES_TRAINABLE}")
     else:
-        built = attach_original(built, data, original, layers, ends)
+        built = attach_original(built, data, original, layers, [end.tensor for end in ends])
     if options.rehearse and examples is not None:
         built = attach_examples(built, examples, data, original)
     elif is_trained and not options.classes:
+        built = built.with_notes(note_on_forgetting(card))
+    built.card.check_readable()
+    return built
+
+
+def _build_object_detector(data: bytes, whole: Network, family: Family, options: ImportOptions) -> BuiltModel:
+    network = whole.ending_at({str(each): each for each in family.outputs if not whole.is_constant(each)})
+    if problems := find_problems(network, has_decoder=True):
+        raise CannotBuildError(options.name, problems)
+    if options.examples is not None and not options.rehearse:
+        raise ConfigError("an object detector uses --examples only to rehearse them. Add --rehearse, or omit them")
+    described = Description(data, network, options)
+    inputs = described.inputs(is_trained=True)
+    objects = choose_classes(family, described.object_names(family.objects.classes), options)
+    x = random_examples(inputs, 1)
+    network, (run,) = _run(data, network, by_input(x, inputs))
+    family.settle(run)
+    tensors = [run[each] if each in run else whole.tensors[each].values() for each in family.outputs]
+    candidates = decode(tensors, family.scales, objects.classes)
+    output = Output(shape=candidates.shape, task=Task.OBJECT_DETECTION, loss="focal_and_iou", objects=objects)
+
+    depth = options.last_layers or family.depth
+    layers = choose_layers(network, family, depth, objects.trained)
+    program, caching = make_program(network, family, inputs, layers, output)
+    file, card = _write(replace(program, rehearses=options.rehearse), data, options, family.rate)
+    card = replace(card, is_pretrained=True)
+    built = assemble(file, card, program.first_weights(), "float32")
+    # The candidates are not a tensor of the file, so they get the next free number.
+    end = End(output=output, tensor=len(network.tensors), scores=family.logits)
+    with Model(built.data, card) as model:
+        agreement = verify.verify_scores(model, network, [end], x, [run | {end.tensor: candidates}])
+        slope = verify.verify_gradient(model, model.after_base(x).repeat(card.batch, axis=0))
+    if options.frozen != "float32":
+        built = assemble(file, card, program.first_weights(), options.frozen, x)
+    built = built.with_notes(
+        describe_training(family, objects, depth),
+        *notes_on_training(network, layers, card),
+        *filter(None, [caching]),
+        *described.notes,
+        f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
+    )
+    built = attach_original(built, data, network, layers, family.outputs, box_scales=family.scales)
+    if options.rehearse:
+        examples, notes = read_examples(options.examples, inputs)
+        built = attach_examples(built.with_notes(*notes), examples, data, network)
+    else:
         built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()
     return built

@@ -83,6 +83,15 @@ class Description:
         named = replace(main, output=replace(main.output, class_names=names))
         return [named if end is main else end for end in ends]
 
+    def object_names(self, classes: int) -> tuple[str, ...]:
+        """Return an object detector's class names, if any. Raise `ConfigError` if the given ones do not fit."""
+        names = tuple(self._options.class_names) or self._packed_names(-1, classes) or self._nearby_names(classes)
+        # TensorFlow's label maps begin with the background.
+        if len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background"):
+            names = names[1:]
+        check_names(self._options.name, names, classes)
+        return names
+
     def _check_old_names(self, names: tuple[str, ...]) -> None:
         """Raise `ConfigError` if a class that the head keeps has moved. It may get another name."""
         card, (tensor,) = self._options.card, self._original.outputs.values()

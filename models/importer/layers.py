@@ -41,10 +41,12 @@ class Layer:
     Attributes:
         nodes: one operator, or several with tied weights, such as the steps of an unrolled recurrent layer.
         weights: the number of each weight's tensor, by its role.
+        filters: the filters that learn, in order; empty if all do.
     """
 
     nodes: Sequence[Node]
     weights: dict[str, int]
+    filters: tuple[int, ...] = ()
 
     @property
     def name(self) -> str:

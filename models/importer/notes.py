@@ -23,7 +23,7 @@ def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard
     )
     if card.statistics:
         yield f"Batch normalization is restored in {_layers(len(card.statistics) // 2)}, from the examples."
-    elif any(can_normalize(network, each) for each in layers[:-1]):
+    elif not card.objects and any(can_normalize(network, each) for each in layers[:-1]):
         yield (
             "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
             "its original training data restore it (--examples), and it then adapts better."

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from fleetfed.models.assembly.built import BuiltModel
-from fleetfed.models.importer.interface import End
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import ABSENT, Network, parse_original
 from fleetfed.shared.model.attachments import Origin, OriginLayer
@@ -24,7 +23,7 @@ RELEASES_TRAINABLE: Final = (
 
 
 def attach_original(
-    built: BuiltModel, data: bytes, network: Network, layers: Sequence[Layer], ends: Sequence[End]
+    built: BuiltModel, data: bytes, network: Network, layers: Sequence[Layer], outputs: Sequence[int], **decoding: Any
 ) -> BuiltModel:
     """Return a model that carries its original if it can be written back, with notes on what applications get.
 
@@ -33,7 +32,7 @@ def attach_original(
         data: the original file.
         network: the imported part of it, whose constants are views of ``data``.
         layers: the layers that learn.
-        ends: the outputs.
+        outputs, decoding: the field ``outputs`` of `Origin`, and ``box_scales`` for an object detector.
 
     Raises:
         ConfigError: the original's tensors overlap.
@@ -46,8 +45,9 @@ def attach_original(
         first_weights=hash_weights(read_weights(built.data, built.card.table)),
         layers=tuple(place_of(network, layer) for layer in layers),
         inputs=tuple(network.inputs.values()),
-        outputs=tuple(end.tensor for end in ends),
+        outputs=tuple(outputs),
         is_runnable=True,
+        **decoding,
     )
     card = replace(built.card, origin=origin)
     notes = [f"Applications on devices get the original file ({format_size(len(data))}) with the trained weights."]
@@ -72,7 +72,11 @@ def place_of(network: Network, layer: Layer) -> OriginLayer:
     # Such a bias has the kernel's scale times the input's. If it belongs to other operators too, the kernel is clipped.
     keeps_scales = has_integer_bias and (BIAS not in layer.weights or len(layer.nodes) > 1)
     return OriginLayer(
-        name=layer.name, weights=layer.weights, is_depthwise=layer.is_depthwise, keeps_scales=keeps_scales
+        name=layer.name,
+        weights=layer.weights,
+        is_depthwise=layer.is_depthwise,
+        keeps_scales=keeps_scales,
+        filters=layer.filters,
     )
 
 

@@ -14,13 +14,17 @@ from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.original import Original
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Rehearsal
-from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.detections import as_target
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of
 from fleetfed.shared.system.output import format_size
 
 _FEWEST: Final = 16
+_FEWEST_PICTURES: Final = 10
+"""For an object detector. Only 13 pictures of 640 x 640 pixels fit."""
 _HELD_OUT: Final = 0.2
 _UNLIKELY: Final = -10.0
 
@@ -39,42 +43,65 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
     card = built.card
     if not card.can_rehearse:
         raise ConfigError(
-            "rehearsal needs a classifier with one input, one output and a batch of at least 2. Omit --rehearse, or "
-            "set --task classification if the output holds class scores"
+            "rehearsal needs a classifier or an object detector with one input, one output and a batch of at least 2. "
+            "Omit --rehearse, or set --task classification if the output holds class scores"
         )
     x = examples.x if examples.x.dtype == np.uint8 else examples.x.astype(card.inputs[0].dtype)
-    example_bytes = x[0].nbytes + 4 * math.prod(card.output.shape)
+    example_bytes = x[0].nbytes + 4 * math.prod(card.output.rehearsed_shape)
     x = x[: MOST_EXAMPLE_BYTES // example_bytes]
-    if len(x) < _FEWEST:
+    fewest = _FEWEST_PICTURES if card.objects else _FEWEST
+    if len(x) < fewest:
         raise ConfigError(
-            f"rehearsal needs at least {_FEWEST} examples within {format_size(MOST_EXAMPLE_BYTES)}, but got "
+            f"rehearsal needs at least {fewest} examples within {format_size(MOST_EXAMPLE_BYTES)}, but got "
             f"{len(examples)} of {format_size(example_bytes)} each. Pass more --examples, or omit --rehearse"
         )
+    examples = examples.take(np.arange(len(x)))
+    held_out = round(_HELD_OUT * len(x))
+    y = _detections(built, examples) if card.objects else _logits(built, examples, held_out, data, network)
+
+    built, x_span = built.attach(x.tobytes())
+    built, y_span = built.attach(y.tobytes())
+    rehearsal = Rehearsal(x=x_span, y=y_span, dtype=x.dtype.name, training=len(x) - held_out, held_out=held_out)
+    covered = len(np.unique(_classes_in(y[: rehearsal.training], card)))
+    classes = card.objects.classes if card.objects else card.classes
+    others = "" if covered == classes else " The model can still forget the others."
+    return replace(built, card=replace(built.card, rehearsal=rehearsal)).with_notes(
+        f"The trainable file holds {len(x)} of the examples ({format_size(x.nbytes + y.nbytes)}). Everyone who gets it "
+        "can read them: devices and their applications, gateways, brokers and viewers.",
+        f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered:,} of {classes:,} "
+        f"classes.{others} {held_out} more examples measure each version's agreement with the original.",
+    )
+
+
+def _logits(built: BuiltModel, examples: Dataset, held_out: int, data: bytes, network: Network) -> Array:
+    card = built.card
     (end,) = describe_outputs(network, card.task, None)
     original = Original(data, network, [end.scores])
-    scores = [original.run([each])[end.scores] * end.factor for each in examples.batch(np.arange(len(x)))[0]]
-    logits = np.reshape(scores, (len(x), *end.output.shape))
+    scores = [original.run([each])[end.scores] * end.factor for each in examples.batch(np.arange(len(examples)))[0]]
+    logits = np.reshape(scores, (len(examples), *end.output.shape))
     if not np.isfinite(logits).all():
         raise ConfigError("its output has NaN or infinity for some of the examples. Check their range")
     # The original never answers with an added class.
     lowest = np.minimum(logits.min(axis=-1, keepdims=True), _UNLIKELY)
     added = lowest.repeat(card.output.shape[-1] - logits.shape[-1], axis=-1)
-    y = np.concatenate([logits, added], axis=-1, dtype=np.float32)
-    held_out = round(_HELD_OUT * len(x))
+    y: Array = np.concatenate([logits, added], axis=-1, dtype=np.float32)
     # Rounding alone can change a third of a quantized file's answers. Against its float32 copy, only training counts.
     with Model(built.data, card) as model:
-        first = model.infer(examples.batch(np.arange(len(x))[-held_out:])[0], chunk=1)
+        first = model.infer(examples.batch(np.arange(len(examples))[-held_out:])[0], chunk=1)
     y[-held_out:] = first - 0.5 if card.output.probabilities else first
+    return y
 
-    built, x_span = built.attach(x.tobytes())
-    built, y_span = built.attach(y.tobytes())
-    rehearsal = Rehearsal(x=x_span, y=y_span, dtype=x.dtype.name, training=len(x) - held_out, held_out=held_out)
-    rehearsed = answers_of(replace(card.output, probabilities=False), y[: rehearsal.training])
-    covered = len(np.unique(np.nonzero(rehearsed)[-1] if card.task is Task.MULTI_LABEL else rehearsed))
-    others = "" if covered == card.classes else " The model can still forget the others."
-    return replace(built, card=replace(built.card, rehearsal=rehearsal)).with_notes(
-        f"The trainable file holds {len(x)} of the examples ({format_size(x.nbytes + y.nbytes)}). Everyone who gets it "
-        "can read them: devices and their applications, gateways, brokers and viewers.",
-        f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered:,} of {card.classes:,} "
-        f"classes.{others} {held_out} more examples measure each version's agreement with the original.",
-    )
+
+def _detections(built: BuiltModel, examples: Dataset) -> Array:
+    objects = built.card.objects
+    assert objects is not None
+    pictures = (examples.batch(np.array([at]))[0] for at in range(len(examples)))
+    with Model(built.data, built.card) as model:
+        return np.stack([as_target(model.infer(each, chunk=1)[0], objects) for each in pictures])
+
+
+def _classes_in(y: Array, card: ModelCard) -> Array:
+    if card.objects:
+        return np.asarray(y[y[..., 3] > 0, 0])
+    answers = answers_of(replace(card.output, probabilities=False), y)
+    return np.nonzero(answers)[-1] if card.task is Task.MULTI_LABEL else answers

@@ -7,7 +7,7 @@ from typing import Final
 
 from fleetfed.models.assembly.problems import Problem
 from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
-from fleetfed.models.importer.object_detectors import name_object_detector
+from fleetfed.models.importer.objects.others import name_object_detector
 from fleetfed.models.importer.rules import RULES
 from fleetfed.models.importer.rules.spectra import COMPLEX
 from fleetfed.shared.errors import ConfigError
@@ -43,14 +43,20 @@ def choose_outputs(network: Network, wanted: Sequence[str]) -> Network:
     return network.ending_at(chosen or network.outputs)
 
 
-def find_problems(network: Network) -> list[Problem]:
-    """Return what prevents training a network, with one problem for each kind of operator."""
+def find_problems(network: Network, *, has_decoder: bool = False) -> list[Problem]:
+    """Return what prevents training a network, with one problem for each kind of operator.
+
+    ``has_decoder`` is true for an object detector of a known family.
+    """
     if any(node.kind == _EDGE_TPU for node in network.nodes):
         instead = "import the file from before edgetpu_compiler, and compile each release again"
         return [Problem("it is compiled for the Edge TPU, which hides its weights", instead)]
-    if kind := name_object_detector(network):
-        instead = "train a classifier instead. To reuse this file's backbone for one, pass --output and --classes"
-        return [Problem(f"it is an object detector ({kind}), and FleetFed has no loss for boxes", instead)]
+    if not has_decoder and (kind := name_object_detector(network)):
+        instead = (
+            "use an SSD that ends in TFLite_Detection_PostProcess, or a YOLOv8. To reuse this file's "
+            "backbone for a classifier, pass --output and --classes"
+        )
+        return [Problem(f"it is an object detector ({kind}) whose boxes FleetFed cannot decode", instead)]
     problems = list(_interface_problems(network))
     first_of_kind: dict[str, Node] = {}
     for node in _unsupported(network):

@@ -9,10 +9,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.assembly.features import reason_not_to_cache
+from fleetfed.models.assembly.features import USUAL_FEATURES, reason_not_to_cache
 from fleetfed.models.autodiff.graph import Graph
 from fleetfed.models.autodiff.program import Base, Program, Variables, Weight
-from fleetfed.models.autodiff.shapes import concatenate, cut_axis
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take
 from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.interface import End, last_operator
 from fleetfed.models.importer.layers import Layer, gain_of
@@ -35,6 +35,7 @@ class Trainable:
         layers: the layers that learn.
         normalizations: the weights of restored batch normalization; see `normalization.restore`.
         gains: a factor for some tensors, which replaces that of `gain_of`.
+        most_features: the limit on what devices cache for one example.
 
     Attributes:
         caching: how often the frozen layers run, and why; empty if there are none.
@@ -52,12 +53,15 @@ class Trainable:
         *,
         normalizations: Mapping[str, Weight],
         gains: Mapping[int, float],
+        most_features: int = USUAL_FEATURES,
     ) -> None:
+        self._most_features = most_features
         self._network = network
         self._inputs = dict(zip(inputs, network.inputs.values(), strict=True))
         self._ends = ends
         self._weights: dict[str, Weight] = {}
         self._trained: dict[int, tuple[str, NDArray[np.float32]]] = {}
+        self._filters: dict[int, list[int]] = {}
         self._normalized: dict[int, str] = {}
         for layer in layers:
             self._add(layer, normalizations, gains)
@@ -84,6 +88,9 @@ class Trainable:
             if role == BIAS and is_normalized:
                 continue
             gain = np.asarray(gains[tensor], np.float32) if tensor in gains else gain_of(self._network, layer, role)
+            if layer.filters:
+                filters = self._filters[tensor] = list(layer.filters)
+                values, gain = values[filters], gain[filters] if gain.ndim else gain
             self._trained[tensor] = f"{layer.name}/{role}", gain
             self._weights[f"{layer.name}/{role}"] = Weight(np.atleast_1d(values / gain))
         if is_normalized:
@@ -96,7 +103,8 @@ class Trainable:
             if tensor not in self._trained:
                 return None
             name, gain = self._trained[tensor]
-            return variables.read(name) if (gain == 1).all() else variables.read(name) * gain
+            values = variables.read(name) if (gain == 1).all() else variables.read(name) * gain
+            return self._with_frozen_filters(tensor, values) if tensor in self._filters else values
 
         def normalize(node: Node, y: Tensor) -> Tensor:
             return variables.normalize(self._normalized[node.number], y) if node.number in self._normalized else y
@@ -115,6 +123,13 @@ class Trainable:
             scaled = scores if end.factor == 1 else scores * end.factor
             results.append(scaled.reshape(variables.graph.examples, *end.output.shape))
         return results
+
+    def _with_frozen_filters(self, tensor: int, trained: Tensor) -> Tensor:
+        """Return a whole weight, in which only some filters learn."""
+        original, filters = self._network.tensors[tensor].values(), self._filters[tensor]
+        frozen = np.delete(np.arange(len(original)), filters)
+        joined = concatenate([trained, Tensor.of(trained.graph, original[frozen])], 0)
+        return take(joined, 0, np.argsort([*filters, *frozen]))
 
     def _by_number(self, feeds: Mapping[str, Tensor]) -> dict[int, Tensor]:
         return {number: feeds[each.name] for each, number in self._inputs.items() if each.name in feeds}
@@ -135,7 +150,7 @@ class Trainable:
         work = _work(network.ending_at({str(each): each for each in tensors}))
         if not work:
             return {}, ""
-        reason = reason_not_to_cache(sum(sizes.values()), work, _work(network))
+        reason = reason_not_to_cache(sum(sizes.values()), work, _work(network), self._most_features)
         if reason:
             return {}, f"The frozen base runs in every epoch, because {reason}."
         cached = 4 * sum(sizes.values())

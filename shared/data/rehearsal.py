@@ -16,6 +16,7 @@ from fleetfed.shared.data import inputs
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.detections import agreement
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of, score_examples
 from fleetfed.shared.wire.metric import AGREEMENT
@@ -25,7 +26,7 @@ _LOW_AGREEMENT: Final = 0.6
 
 
 def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, Dataset]:
-    """Return the training and the held-out examples of a file whose card has a ``rehearsal``. Targets are logits.
+    """Return the training and the held-out examples of a file whose card has a ``rehearsal``. See `Rehearsal.y`.
 
     Raises:
         ConfigError: they do not fit the model.
@@ -33,7 +34,7 @@ def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, 
     rehearsal = card.rehearsal
     assert rehearsal is not None
     x = np.frombuffer(rehearsal.x.read(file), rehearsal.dtype).reshape(-1, *card.input_shape)
-    y = np.frombuffer(rehearsal.y.read(file), np.float32).reshape(-1, *card.output.shape)
+    y = np.frombuffer(rehearsal.y.read(file), np.float32).reshape(-1, *card.output.rehearsed_shape)
     try:
         fitted = inputs.fit({"x": x}, card.inputs, scale=0.0, where=f"the rehearsal examples of model {card.name}")
     except ConfigError as error:
@@ -53,10 +54,13 @@ def measure_agreement(file: bytes, card: ModelCard) -> dict[str, float]:
     if card.rehearsal is None:
         return {}
     _, held_out = read_rehearsal(file, card)
-    x, logits = held_out.batch(np.arange(len(held_out)))
-    y = answers_of(replace(card.output, probabilities=False), logits)
+    x, original = held_out.batch(np.arange(len(held_out)))
     with Model(file, card) as model:
-        return {AGREEMENT: float(score_examples(card, model.infer(x, chunk=1), x, y).mean())}
+        outputs = model.infer(x, chunk=1)
+    if card.objects:
+        return {AGREEMENT: agreement(outputs, original, card.objects)}
+    y = answers_of(replace(card.output, probabilities=False), original)
+    return {AGREEMENT: float(score_examples(card, outputs, x, y).mean())}
 
 
 def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:

@@ -18,6 +18,7 @@ IS_REHEARSED: Final = "is_rehearsed"
 """Two further inputs of a training step with rehearsal. Where the second is 1, the first replaces the target."""
 
 _Tensor = Annotated[int, Range(0, 1 << 24)]
+_Scale = Annotated[float, Range(1e-6, 1e6)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,12 +47,14 @@ class OriginLayer:
         weights: the number of each weight's tensor in the original, by its role, such as ``kernel``.
         is_depthwise: whether the kernel's last axis indexes its filters, instead of the first.
         keeps_scales: whether its scales must not change, because other operators depend on them.
+        filters: the filters that learn, in order; empty if all do. The card's weights have only those.
     """
 
     name: Annotated[str, Length(1, 100)]
     weights: Annotated[dict[str, _Tensor], Length(1, 16)]
     is_depthwise: bool = field(default=False, metadata=codec.SPARSE)
     keeps_scales: bool = field(default=False, metadata=codec.SPARSE)
+    filters: Annotated[tuple[_Tensor, ...], Length(0, 65_536)] = field(default=(), metadata=codec.MUST_UNDERSTAND)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +65,9 @@ class Origin:
         file: its bytes.
         first_weights: the SHA-256 of the flat vector of weights right after the import.
         layers: the layers that learn.
-        inputs, outputs: the numbers of its tensors for the card's inputs and outputs.
+        inputs, outputs: the numbers of its tensors for the card's inputs and outputs. An SSD has three for its output:
+            the offsets, the probabilities and the anchors that its post-processing operator takes.
+        box_scales: what the four values of an object detector's boxes or offsets are divided by.
         is_runnable: whether a plain runtime runs it on the card's inputs. A vendor's operator may follow the outputs.
     """
 
@@ -71,6 +76,7 @@ class Origin:
     layers: Annotated[tuple[OriginLayer, ...], Length(1, limits.MAX_TENSORS)] = field(hash=False)
     inputs: Annotated[tuple[_Tensor, ...], Length(1, 16)]
     outputs: Annotated[tuple[_Tensor, ...], Length(1, 16)]
+    box_scales: Annotated[tuple[_Scale, ...], Length(4, 4)] = field(default=(1.0, 1.0, 1.0, 1.0), metadata=codec.SPARSE)
     is_runnable: bool
 
 
@@ -81,7 +87,7 @@ class Rehearsal:
     Attributes:
         x: their inputs, in the shape of the model's only input.
         y: the original's logits for them, as float32 in the shape of the only output. For those that are held
-            out, only the order and the signs count.
+            out, only the order and the signs count. An object detector has its detections instead, as targets.
         dtype: that of ``x``: the input's own, or ``uint8`` for bytes that devices scale.
         training: how many of them train. These come first.
         held_out: how many only measure a version's agreement with the original.

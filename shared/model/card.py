@@ -17,6 +17,7 @@ from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Origin, Rehearsal
+from fleetfed.shared.model.boxes import MOST_BOXES, Objects
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.pixels import BYTES, UNIT, Pixels, picture_shape
 from fleetfed.shared.model.series import MOST_ROWS, Series, find_normal_class
@@ -43,7 +44,7 @@ BASE_SIGNATURES = ("base", "head")
 """A file with `Features` has these too."""
 FEATURES = "base_features"
 """The name of a frozen base's outputs, in signatures and in structured arrays of examples."""
-MOST_FEATURES = 1 << 18
+MOST_FEATURES = 1 << 22
 
 _MOST_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
@@ -62,6 +63,8 @@ class Task(StrEnum):
     """Numbers; a target has the shape of the output."""
     RECONSTRUCTION = "reconstruction"
     """The input itself, as of an autoencoder: examples need no target."""
+    OBJECT_DETECTION = "object_detection"
+    """Boxes and their classes in a picture; see `fleetfed.shared.model.boxes`."""
     CUSTOM = "custom"
     """Whatever a custom loss makes of it; a target holds numbers in any shape."""
     NONE = "none"
@@ -175,6 +178,7 @@ class Output:
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
         mean, std: constants with which the file scales back each value of a flattened regression output, or nothing.
+        objects: the classes of an object detector, or None. Its ``classes`` is 0, because it is not a classifier.
     """
 
     name: Annotated[str, Length(1, 100)] = field(default="y", metadata=codec.SPARSE)
@@ -194,6 +198,12 @@ class Output:
     steps: _Shape = field(default=(), metadata=codec.SPARSE)
     mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
+    objects: Objects | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
+
+    @property
+    def rehearsed_shape(self) -> tuple[int, ...]:
+        """Shape of the original's answer to one rehearsal example: its logits, or its detections as a target."""
+        return (MOST_BOXES, 5) if self.objects else self.shape
 
     @property
     def target_shape(self) -> tuple[int, ...] | None:
@@ -206,6 +216,8 @@ class Output:
                 return self.shape[:-1]
             case Task.MULTI_LABEL | Task.REGRESSION:
                 return self.shape
+            case Task.OBJECT_DETECTION:
+                return (MOST_BOXES, 5)
             case Task.CUSTOM:
                 return self.custom_target
 
@@ -241,6 +253,12 @@ class Output:
             raise _malformed(
                 f"`classes` = {self.classes} is invalid for a {self.task} model with output shape {self.shape}"
             )
+        if self.objects or self.task is Task.OBJECT_DETECTION:
+            takes_pictures = len(inputs) == 1 and inputs[0].pixel_rule is not None
+            if not (
+                self.task is Task.OBJECT_DETECTION and self.objects and self.objects.fits(self.shape) and takes_pictures
+            ):
+                raise _malformed(f"`objects` does not fit output {self.name!r}, or the only input takes no pictures")
         if self.class_names and len(self.class_names) != self.classes:
             raise _malformed(f"expected one name per class ({self.classes} in total), found {len(self.class_names)}")
         if not re.fullmatch(r"\w+", self.name, re.ASCII):
@@ -280,9 +298,9 @@ def main_output(outputs: Sequence[Output]) -> Output:
 
 
 def metric_of(outputs: Sequence[Output]) -> Metric:
-    """Return the metric that judges a model: its loss if that is custom, or is the sum of several."""
+    """Return the metric that judges a model: its loss if that is custom, is for boxes, or is the sum of several."""
     learning = [each for each in outputs if each.task is not Task.NONE]
-    if len(learning) != 1 or learning[0].custom_loss or learning[0].task is Task.CUSTOM:
+    if len(learning) != 1 or learning[0].custom_loss or learning[0].task in (Task.CUSTOM, Task.OBJECT_DETECTION):
         return Metric.LOSS
     return Metric.for_classes(learning[0].classes)
 
@@ -405,6 +423,11 @@ class ModelCard:
         return self.output.class_names
 
     @property
+    def objects(self) -> Objects | None:
+        """The classes of an object detector; None for any other model."""
+        return self.output.objects
+
+    @property
     def autoencoder(self) -> bool:
         """Whether the main output learns the input from data without targets."""
         return self.output.autoencodes or self.task is Task.RECONSTRUCTION
@@ -452,8 +475,8 @@ class ModelCard:
 
     @property
     def can_rehearse(self) -> bool:
-        """Whether it is a classifier with one input and one output, whose batch has room for other examples."""
-        return len(self.inputs) == len(self.outputs) == 1 and self.classes > 0 and self.batch > 1
+        """Whether it classifies or detects objects with one input and one output, and its batch has room for others."""
+        return len(self.inputs) == len(self.outputs) == 1 and bool(self.classes or self.objects) and self.batch > 1
 
     @property
     def table(self) -> WeightTable:
@@ -518,6 +541,8 @@ class ModelCard:
                 raise _malformed(f"the pixel range of input {each.name!r} is invalid for its shape {each.shape}")
         if len({each.name for each in self.outputs}) != len(self.outputs):
             raise _malformed("two outputs have the same name")
+        if len(self.outputs) > 1 and any(each.objects for each in self.outputs):
+            raise _malformed("an object detector has only one output")
         for output in self.outputs:
             output.validate(self.inputs)
         if self.scales_on_device and not ((self.is_detector or self.names_faults) and self.inputs[0].dtype == FLOAT32):
@@ -546,7 +571,8 @@ class ModelCard:
         spans = []
         if self.origin is not None:
             spans.append(self.origin.file)
-            if (len(self.origin.inputs), len(self.origin.outputs)) != (len(self.inputs), len(self.outputs)):
+            counts = (1, 3) if self.objects else (len(self.outputs),)
+            if len(self.origin.inputs) != len(self.inputs) or len(self.origin.outputs) not in counts:
                 raise _malformed("`origin` needs one tensor for each input and output")
         if self.rehearsal is not None:
             spans += [self.rehearsal.x, self.rehearsal.y]
@@ -563,7 +589,7 @@ class ModelCard:
             raise _malformed("the model cannot take the examples in `rehearsal`")
         count = rehearsal.training + rehearsal.held_out
         x_bytes = count * math.prod(self.input_shape) * (1 if rehearsal.dtype == "uint8" else 4)
-        y_bytes = count * math.prod(self.output.shape) * 4
+        y_bytes = count * math.prod(self.output.rehearsed_shape) * 4
         if (rehearsal.x.size, rehearsal.y.size) != (x_bytes, y_bytes) or x_bytes + y_bytes > MOST_EXAMPLE_BYTES:
             raise _malformed("the examples in `rehearsal` have a wrong size")
 

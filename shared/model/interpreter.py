@@ -340,7 +340,7 @@ class Model:
         numbers = optimizers.step_constants(optimizer, self.steps)
         names = self._names(name)
         if IS_REHEARSED in names and IS_REHEARSED not in feeds:
-            logits = np.zeros((self.card.batch, *self.card.output.shape), np.float32)
+            logits = np.zeros((self.card.batch, *self.card.output.rehearsed_shape), np.float32)
             feeds = feeds | {ORIGINAL_LOGITS: logits, IS_REHEARSED: np.zeros(self.card.batch, np.float32)}
         vectors = {key: value.reshape(1) for key, value in numbers.items() if key in names}
         loss = self._run(name, **feeds, **vectors)["loss"]

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.runtime import make_interpreter
 
 
@@ -29,6 +30,7 @@ class OrdinaryModel:
         origin = card.origin
         assert origin is not None
         self.card = card
+        self._box_scales = origin.box_scales
         interpreter = make_interpreter(model_content=file, num_threads=num_threads)
         if not set(origin.outputs) <= {each["index"] for each in interpreter.get_output_details()}:
             # The runtime would reuse the memory of an inner tensor.
@@ -58,8 +60,11 @@ class OrdinaryModel:
             for name, detail in self._inputs.items():
                 interpreter.set_tensor(detail["index"], quantized(inputs[name][at], detail).reshape(detail["shape"]))
             interpreter.invoke()
-            for values, detail in zip(outputs.values(), self._outputs, strict=True):
-                values[at] = real_values(interpreter.get_tensor(detail["index"]), detail).reshape(values.shape[1:])
+            tensors = [real_values(interpreter.get_tensor(detail["index"]), detail) for detail in self._outputs]
+            if self.card.objects:
+                tensors = [decode(tensors, self._box_scales, self.card.objects.classes)]
+            for values, tensor in zip(outputs.values(), tensors, strict=True):
+                values[at] = tensor.reshape(values.shape[1:])
         return outputs if len(outputs) > 1 else {"scores": outputs[self.card.output.name]}
 
 

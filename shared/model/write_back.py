@@ -137,7 +137,9 @@ def _find_places(
         tensors = {role: read_weight(content, number) for role, number in layer.weights.items()}
         places.append(tensors)
         own = {role: math.prod(tensor.shape) for role, tensor in tensors.items()}
-        if f"{layer.name}/beta" in weights and own.keys() == {KERNEL, BIAS}:
+        if layer.filters:
+            own = {role: _size_of_filters(layer, tensor) for role, tensor in tensors.items()}
+        elif f"{layer.name}/beta" in weights and own.keys() == {KERNEL, BIAS}:
             own |= dict.fromkeys(NORMALIZATION, own.pop(BIAS))
         sizes |= {f"{layer.name}/{role}": size for role, size in own.items()}
     unmatched = sizes.items() ^ {name: values.size for name, values in weights.items()}.items()
@@ -145,6 +147,12 @@ def _find_places(
         raise ValueError(f"it has no place for weight {max(unmatched)[0]!r}")
     _check_disjoint(tensor for tensors in places for tensor in tensors.values())
     return places
+
+
+def _size_of_filters(layer: OriginLayer, tensor: Stored) -> int:
+    if layer.is_depthwise or not tensor.shape or max(layer.filters) >= tensor.shape[0]:
+        raise ValueError(f"its tensor {tensor.name} does not have the trained filters")
+    return len(layer.filters) * math.prod(tensor.shape[1:])
 
 
 def _check_disjoint(tensors: Iterable[Stored]) -> None:
@@ -162,6 +170,10 @@ def _trained_values(
     layer: OriginLayer, tensors: Mapping[str, Stored], weights: Mapping[str, Floats]
 ) -> dict[str, Floats]:
     """Return the real values of a layer's trained weights, by role. A restored normalization is folded into them."""
+    if layer.filters:
+        return {
+            role: _with_filters(layer, role, each, weights[f"{layer.name}/{role}"]) for role, each in tensors.items()
+        }
     values = {}
     for role, tensor in tensors.items():
         if f"{layer.name}/{role}" in weights:
@@ -176,6 +188,14 @@ def _trained_values(
         factor = (gamma / np.sqrt(variance.astype(np.float64) + EPSILON)).astype(np.float32)
         values[KERNEL] *= np.expand_dims(factor, _filter_axes(values[KERNEL], layer.is_depthwise))
         values[BIAS] = ((tensors[BIAS].values().ravel() - mean) * factor + beta).reshape(tensors[BIAS].shape)
+    return values
+
+
+def _with_filters(layer: OriginLayer, role: str, tensor: Stored, trained: Floats) -> Floats:
+    """Return a tensor's original values, in which the trained filters are replaced."""
+    values, filters = np.array(tensor.values(), np.float32), list(layer.filters)
+    gains = filter_gains(values, is_depthwise=False)[filters] if role == KERNEL else np.float32(1)
+    values[filters] = trained.reshape(-1, *tensor.shape[1:]) * gains
     return values
 
 

@@ -1,4 +1,4 @@
-"""Recognize an object detector. Without a loss for boxes, it would import as a useless regression."""
+"""Recognize an object detector that belongs to none of the `families`. It would import as a useless regression."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def name_object_detector(network: Network) -> str:
     """Return the kind of object detector that a network is, or an empty string."""
     kinds = {node.kind for node in network.nodes}
     if "TFLite_Detection_PostProcess" in kinds:
-        return "SSD, with the operator TFLite_Detection_PostProcess"
+        return "SSD, but without sigmoid scores or constant anchors"
     if any("NON_MAX_SUPPRESSION" in kind or "NonMaxSuppression" in kind for kind in kinds):
         return "it ends in non-maximum suppression"
     inputs = [network.tensors[each].shape[1:] for each in network.inputs.values()]

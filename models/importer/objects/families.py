@@ -1,0 +1,117 @@
+"""The object detectors that can be trained. Each family turns two of its tensors into boxes and logits.
+
+`fleetfed.shared.model.detections.decode` does the same for a written-back file, and each import compares the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+from flatbuffers import flexbuffers
+
+from fleetfed.models.autodiff import functions as f
+from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take, transpose
+from fleetfed.models.autodiff.tensor import Tensor
+from fleetfed.models.importer.interface import last_operator
+from fleetfed.models.importer.network import Network, Node, parse_original
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.boxes import MOST_DETECTIONS, Objects
+from fleetfed.shared.model.pixels import picture_shape
+
+POST_PROCESSING: Final = "TFLite_Detection_PostProcess"
+
+
+class Ssd:
+    """A file that ends in TFLite's post-processing operator (Liu et al. 2016).
+
+    Attributes:
+        name, depth, rate: the family's name, the layers that learn in each branch, and Adam's learning rate.
+        boxes, logits: the tensors that `decode` takes.
+        outputs, scales: those of `Origin`.
+        objects: its classes, without names, and none of them trained.
+    """
+
+    name, depth, rate = "SSD", 1, 3e-3
+
+    def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
+        settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
+        self.boxes, self.logits, self.outputs = operator.inputs[0], sigmoid.inputs[0], operator.inputs
+        self.scales = tuple(float(settings[f"{each}_scale"]) for each in "yxhw")
+        self._anchors = network.tensors[operator.inputs[2]].values().reshape(1, -1, 4)
+        self.objects = Objects(
+            classes=int(settings["num_classes"]),
+            trained=(),
+            most_detections=min(int(settings["max_detections"]), MOST_DETECTIONS),
+            least_score=max(float(settings["nms_score_threshold"]), 0.0),
+            most_overlap=float(settings["nms_iou_threshold"]),
+            suppresses_across_classes=not settings.get("use_regular_nms"),
+        )
+
+    def settle(self, run: Mapping[int, Array]) -> None:
+        """Learn from one run of the file what its tables do not say. An SSD's operator says everything."""
+
+    def by_class(self, logits: Tensor) -> Tensor:
+        """Return the logits in the shape (n, candidates, classes)."""
+        rows = logits.reshape(logits.shape[0], self._anchors.shape[1], -1)
+        return cut_axis(rows, 2, rows.shape[2] - self.objects.classes, None)
+
+    def decode(self, boxes: Tensor) -> Tensor:
+        """Return the boxes in the shape (n, candidates, 4)."""
+        offsets = boxes.reshape(boxes.shape[0], -1, 4) / np.array(self.scales, np.float32)
+        center = cut_axis(offsets, 2, 0, 2) * self._anchors[..., 2:] + self._anchors[..., :2]
+        size = f.exp(f.clip(cut_axis(offsets, 2, 2, 4), -np.inf, 10.0)) * self._anchors[..., 2:]
+        return take(concatenate([center, size], 2), 2, [1, 0, 3, 2])
+
+
+class Yolo:
+    """A file whose only output has the shape (1, 4 + classes, candidates). `Ssd` documents the members."""
+
+    name, depth, rate = "YOLOv8", 2, 1e-3
+
+    def __init__(self, network: Network, output: int, sigmoid: Node, picture: tuple[int, ...]) -> None:
+        self.boxes, self.logits, self.outputs = output, sigmoid.inputs[0], (output,)
+        self.scales: tuple[float, ...] = (1.0,) * 4
+        self.objects = Objects(classes=network.tensors[output].shape[1] - 4, trained=())
+        self._height, self._width = picture[:2]
+
+    def settle(self, run: Mapping[int, Array]) -> None:
+        """Find out whether boxes are in pixels. Raise `ConfigError` if they are corners."""
+        centers, sizes = np.split(run[self.boxes][0, :4], 2)
+        if (sizes >= centers).all():
+            raise ConfigError("its boxes are corners, but YOLOv8 has a center and a size. Export it with that layout")
+        if np.median(centers) > 2:
+            self.scales = (float(self._width), float(self._height)) * 2
+
+    def by_class(self, logits: Tensor) -> Tensor:
+        """Return the logits in the shape (n, candidates, classes)."""
+        return transpose(logits.reshape(logits.shape[0], self.objects.classes, -1), 0, 2, 1)
+
+    def decode(self, boxes: Tensor) -> Tensor:
+        """Return the boxes in the shape (n, candidates, 4)."""
+        return transpose(cut_axis(boxes, 1, 0, 4), 0, 2, 1) / np.array(self.scales, np.float32)
+
+
+Family = Ssd | Yolo
+
+
+def find_family(data: bytes, network: Network) -> Family | None:
+    """Return the decoder for a file and its network, or None if it belongs to neither family."""
+    inputs = [network.tensors[each].shape[1:] for each in network.inputs.values()]
+    picture = picture_shape(inputs[0]) if len(inputs) == 1 and len(inputs[0]) == 3 else None
+    if picture is None:
+        return None
+    for node in network.nodes:
+        if node.kind == POST_PROCESSING and len(node.inputs) == 3 and network.is_constant(node.inputs[2]):
+            last = last_operator(network, node.inputs[1])
+            return Ssd(data, network, node, last) if last and last.kind == "LOGISTIC" else None
+    output, *others = network.outputs.values()
+    shape = network.tensors[output].shape
+    if others or len(shape) != 3:
+        return None
+    for node in reversed(network.nodes):
+        if node.kind == "LOGISTIC" and network.tensors[node.outputs[0]].shape == (1, shape[1] - 4, shape[2]):
+            return Yolo(network, output, node, picture)
+    return None

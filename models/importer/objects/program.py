@@ -1,0 +1,73 @@
+"""Turn an object detector's network into a program whose only output has its decoded candidates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from fleetfed.models.autodiff.program import Program, Variables
+from fleetfed.models.autodiff.shapes import concatenate
+from fleetfed.models.autodiff.tensor import Tensor
+from fleetfed.models.importer.interface import End
+from fleetfed.models.importer.layers import Layer
+from fleetfed.models.importer.network import Network
+from fleetfed.models.importer.objects.families import Family
+from fleetfed.models.importer.options import ImportOptions
+from fleetfed.models.importer.trainable import Trainable
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.boxes import Objects
+from fleetfed.shared.model.card import MOST_FEATURES, Input, Output
+
+
+def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
+    """Return the classes, with those that learn. Raise `ConfigError` if the options do not fit an object detector."""
+    if options.has_new_head or options.task:
+        raise ConfigError(
+            f"it is an object detector ({family.name}), whose classes and task are fixed. Omit --classes, "
+            "--add-classes and --task, or pass --output to reuse its backbone"
+        )
+    objects = replace(family.objects, names=names)
+    choices = f"a number from 0 to {objects.classes - 1}"
+    choices += f", or a name such as {first_names(names)}" if names else ", or a name from --label-file"
+    if not options.train_classes and objects.classes > 1:
+        raise ConfigError(
+            f"it is an object detector ({family.name}), and would unlearn each class that the devices do not label. "
+            f"Name each class that they label with `fleetfed model build --train-class`: {choices}"
+        )
+    trained = set()
+    for given in options.train_classes or ("0",):
+        found = [number for number, name in enumerate(names) if name.casefold() == given.casefold()]
+        if not found and given.isdecimal() and int(given) < objects.classes:
+            found = [int(given)]
+        if len(found) != 1:
+            raise ConfigError(f"it has {len(found) or 'no'} classes {given!r}. Pass {choices}")
+        trained.update(found)
+    return replace(objects, trained=tuple(sorted(trained)))
+
+
+def make_program(
+    network: Network, family: Family, inputs: Sequence[Input], layers: Sequence[Layer], output: Output
+) -> tuple[Program, str]:
+    """Return the program, and `Trainable.caching`."""
+    tensors = family.boxes, family.logits
+    ends = [End(output=Output(shape=network.tensors[each].shape[1:]), tensor=each, scores=each) for each in tensors]
+    trainable = Trainable(network, inputs, ends, layers, normalizations={}, gains={}, most_features=MOST_FEATURES)
+    raw = trainable.program()
+
+    def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
+        boxes, logits = raw.forward(variables, feeds)
+        return [concatenate([family.decode(boxes), family.by_class(logits)], 2)]
+
+    return replace(raw, outputs=(output,), forward=forward), trainable.caching
+
+
+def describe_training(family: Family, objects: Objects, depth: int) -> str:
+    """Return a note on what learns."""
+    names = first_names([objects.name_of(each) for each in objects.trained])
+    layers = "last layer" if depth == 1 else f"last {depth} layers"
+    shared = "boxes" if depth == 1 else "boxes and scores"
+    return (
+        f"It is an object detector ({family.name}). These classes learn, in the {layers} of each branch: {names}. "
+        f"Label all their objects. The {shared} of other classes can change too, because they share weights."
+    )

@@ -1,0 +1,103 @@
+"""Decode an object detector's tensors, choose its detections, and compute its loss. `boxes` gives the shapes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.boxes import MOST_BOXES, SHOWN_SCORE, Objects
+
+DETECTION: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
+SAME_OBJECT: Final = 0.5
+"""The intersection over union from which two boxes show the same object."""
+CLAIMED: Final = 0.8
+"""A label claims the candidates that reach this share of its best intersection over union."""
+LOSS_SCALE: Final = 0.1
+"""Brings the loss of a usual picture to about 1."""
+
+
+def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> NDArray[np.float32]:
+    """Return one picture's candidates, from the real values of the tensors in `Origin.outputs`.
+
+    Raises:
+        ValueError: the tensors have other shapes.
+    """
+    if len(tensors) == 1:
+        rows = tensors[0].reshape(4 + classes, -1).T
+        return np.concatenate([rows[:, :4] / scales, rows[:, 4:]], axis=1, dtype=np.float32)
+    offsets, probabilities, anchors = tensors
+    offsets, anchors = offsets.reshape(-1, 4) / scales, anchors.reshape(-1, 4)
+    center = offsets[:, :2] * anchors[:, 2:] + anchors[:, :2]
+    size = np.exp(np.minimum(offsets[:, 2:], 10)) * anchors[:, 2:]
+    # SSD has y before x, and may begin with a class for the background.
+    parts = center[:, ::-1], size[:, ::-1], probabilities.reshape(len(anchors), -1)[:, -classes:]
+    return np.concatenate(parts, axis=1, dtype=np.float32)
+
+
+def overlaps(one: Array, other: Array) -> Array:
+    """Return the intersection over union of boxes of shape (n, 4) and (m, 4), of shape (n, m)."""
+    a, b = one[:, None], other[None]
+    reach = (a[..., 2:] + b[..., 2:]) / 2 - np.abs(a[..., :2] - b[..., :2])
+    shared = np.maximum(np.minimum(reach, np.minimum(a[..., 2:], b[..., 2:])), 0).prod(axis=-1)
+    return np.asarray(shared / (np.abs(a[..., 2:].prod(axis=-1)) + b[..., 2:].prod(axis=-1) - shared + 1e-9))
+
+
+def labeled(target: Array) -> Array:
+    """Return the rows of one target without its padding."""
+    return np.asarray(target[target[:, 3] > 0])
+
+
+def detect(candidates: Array, objects: Objects, least_score: float = 0.0) -> Array:
+    """Return one picture's detections after non-maximum suppression, as an array of `DETECTION`, the best first.
+
+    A candidate counts only for its likeliest class.
+    """
+    found = np.empty(len(candidates), DETECTION)
+    found["box"] = candidates[:, :4]
+    found["label"] = candidates[:, 4:].argmax(axis=1)
+    found["score"] = candidates[:, 4:].max(axis=1)
+    found = found[found["score"] >= max(least_score, objects.least_score)]
+    found = found[np.argsort(-found["score"], kind="stable")]
+    kept: list[Array] = []
+    while len(found) and len(kept) < objects.most_detections:
+        best, found = found[0], found[1:]
+        kept.append(best)
+        is_suppressed = overlaps(best["box"][None], found["box"])[0] > objects.most_overlap
+        if not objects.suppresses_across_classes:
+            is_suppressed &= found["label"] == best["label"]
+        found = found[~is_suppressed]
+    return np.array(kept, DETECTION)
+
+
+def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
+    """Return one picture's detections from `SHOWN_SCORE` on, as if they were its labels."""
+    found = detect(candidates, objects, SHOWN_SCORE)[:MOST_BOXES]
+    target = np.zeros((MOST_BOXES, 5), np.float32)
+    target[: len(found)] = np.column_stack([found["label"], found["box"]])
+    return target
+
+
+def agreement(outputs: Array, targets: Array, objects: Objects) -> float:
+    """Return the share of two models' detections that the other has too. One model's come from `as_target`."""
+    has_partner: list[bool] = []
+    for candidates, target in zip(outputs, targets, strict=True):
+        new, old = labeled(as_target(candidates, objects)), labeled(target)
+        is_same = (overlaps(new[:, 1:], old[:, 1:]) >= SAME_OBJECT) & (new[:, :1] == old[:, 0])
+        has_partner += [*is_same.any(axis=0), *is_same.any(axis=1)]
+    return float(np.mean(has_partner)) if has_partner else 1.0
+
+
+def box_loss(candidates: Array, target: Array, objects: Objects, least_probability: float) -> float:
+    """Return one picture's loss, as `fleetfed.models.autodiff.box_loss` defines it for the trainable file."""
+    quality = overlaps(candidates[:, :4], target[:, 1:])
+    claims = quality * (quality > CLAIMED * quality.max(axis=0))
+    best = claims.max(axis=1)
+    is_object = (best[:, None] > 0) & (target[claims.argmax(axis=1), :1] == objects.trained)
+    probabilities = candidates[:, 4:][:, objects.trained].astype(np.float64)
+    right = np.where(is_object, probabilities, 1 - probabilities)
+    focal = -np.log(np.maximum(right, least_probability)) * np.square(1 - right)
+    return LOSS_SCALE * float(focal.sum() + (1 - best[best > 0]).sum())
