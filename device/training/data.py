@@ -13,6 +13,7 @@ import numpy as np
 
 from fleetfed.shared.aggregate.absurd import without_absurd
 from fleetfed.shared.data import dataset, sources
+from fleetfed.shared.data.boxes import rows as box_rows
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
@@ -22,7 +23,7 @@ from fleetfed.shared.data.reading import READING
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
-from fleetfed.shared.model.arrays import blocks, part_of
+from fleetfed.shared.model.arrays import Array, blocks, part_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.system.console import printable
 
@@ -173,6 +174,8 @@ def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[s
     which = f"{name}: " if name else ""
     if not y.size or y.dtype.kind in "US":
         return []
+    if card.objects if card else box_rows.are_boxes(y):
+        return _describe_boxes(y, data.names)
     if not several and part_of(data.batch(np.arange(1))[1], name).dtype.kind != "i":
         return [f"targets    {which}{float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
     counts: Counter[int] = Counter()
@@ -184,8 +187,16 @@ def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[s
     return [f"classes    {which}{_describe_classes(counts, output.class_names if output else data.names, output)}"]
 
 
+def _describe_boxes(y: Array, names: tuple[str, ...]) -> list[str]:
+    empty = int((~y.any(axis=(1, 2))).sum())
+    return [
+        f"boxes      {_describe_classes(box_rows.count_classes(y), names, None) or 'none'}",
+        f"pictures   {len(y) - empty} with boxes, {empty} empty",
+    ]
+
+
 def _describe_classes(found: Counter[int], names: tuple[str, ...], output: Output | None) -> str:
-    shown = [f"{printable(names[label]) if names else label}: {found[label]}" for label in sorted(found)]
+    shown = [f"{printable(names[label]) if label < len(names) else label}: {found[label]}" for label in sorted(found)]
     more = len(shown) - _MOST_CLASSES
     text = ", ".join(shown[:_MOST_CLASSES]) + (f" and {more} more" if more > 0 else "")
     return f"{text} (examples of {len(found)} of {output.classes} classes)" if output else text

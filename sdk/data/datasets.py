@@ -18,6 +18,8 @@ from numpy.typing import NDArray
 from fleetfed.sdk.data import schemes
 from fleetfed.sdk.data.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
+from fleetfed.shared.data.boxes import rows as box_rows
+from fleetfed.shared.data.boxes.layout import is_export
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError
@@ -80,6 +82,8 @@ class Examples:
     @property
     def kinds(self) -> NDArray[np.int32]:
         """Return the class of each example, or the decile of a numeric target."""
+        if box_rows.are_boxes(self.y):
+            return box_rows.main_classes(self.y)
         targets = [self.y[name] for name in self.y.dtype.names or ()] or [self.y]
         targets = [
             np.unique(y, return_inverse=True)[1].reshape(y.shape) if y.dtype.kind in "OUSb" else y for y in targets
@@ -206,13 +210,13 @@ def require(source: str) -> None:
 
 def is_per_device(path: Path) -> bool:
     """Return whether a path is a directory for `files`, and not a single source such as images by class."""
-    if not path.is_dir() or store.is_store(path):
+    if not path.is_dir() or store.is_store(path) or is_export(path):
         return False
     return bool(_device_sources(path)) or not any(map(media.is_media, chain(path.glob("*"), path.glob("*/*"))))
 
 
 def _device_sources(directory: Path) -> list[Path]:
-    """Return the data files in a directory, or else its example stores and directories of classes."""
+    """Return the data files in a directory, or else its example stores and directories of media."""
     paths = [path for path in sorted(directory.iterdir()) if path.stem != _VALIDATION_FILE]
     return [path for path in paths if path.suffix.lower() in _ENDINGS] or [
         path for path in paths if not path.name.startswith(".") and _is_source(path)
@@ -220,7 +224,7 @@ def _device_sources(directory: Path) -> list[Path]:
 
 
 def _is_source(directory: Path) -> bool:
-    return store.is_store(directory) or any(map(media.is_media, directory.glob("[!.]*/*")))
+    return store.is_store(directory) or is_export(directory) or any(map(media.is_media, directory.glob("[!.]*/*")))
 
 
 def files(directory: Path) -> dict[str, Path]:

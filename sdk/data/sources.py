@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Mapping, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -15,13 +15,18 @@ from numpy.typing import ArrayLike
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
-from fleetfed.shared.data import files, functions
+from fleetfed.shared.data import dataset, files, functions
+from fleetfed.shared.data.boxes import rows as box_rows
+from fleetfed.shared.data.boxes.layout import is_export
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.torch_data import is_dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, by_position, join
+
+if TYPE_CHECKING:
+    from fleetfed.sdk.run import Run
 
 Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
 """Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table.
@@ -79,7 +84,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
         ConfigError: the data is not a collection of per-device data.
     """
     if isinstance(data, str | Path):
-        if not Path(data).is_dir():
+        if not Path(data).is_dir() or is_export(Path(data)):
             raise ConfigError(
                 f"{data} is not a directory with one file per device. To split a dataset, use `partition`"
             )
@@ -103,7 +108,7 @@ def _ids(devices: int) -> list[str]:
 
 
 def partition(
-    x: ArrayLike | Mapping[str, ArrayLike],
+    x: ArrayLike | Mapping[str, ArrayLike] | Path,
     y: ArrayLike | Mapping[str, ArrayLike] | None = None,
     sample_weight: ArrayLike | Mapping[str, ArrayLike] | None = None,
     *,
@@ -111,14 +116,15 @@ def partition(
     by: str | ArrayLike = "dirichlet",
     alpha: float = 0.5,
     seed: int = 1,
+    model: Run | None = None,
 ) -> dict[str, tuple[Any, ...]]:
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
         x: The examples, with shape (n, ...), or a dictionary of such arrays for several inputs. Alternatively, a
-            PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``.
+            PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``, or the path of data that devices read.
         y: The labels or regression targets, with shape (n, ...). For several outputs, a list or dictionary of such
-            arrays. None for an autoencoder.
+            arrays. None for an autoencoder. For an object detector, the boxes of each picture.
         sample_weight: The sample weights, in the same form as ``y``.
         devices: The number of devices. Omit it if ``by`` is a column.
         by: The partitioning scheme. ``dirichlet`` gives each device a skewed mix of classes (Hsu et al. 2019).
@@ -127,6 +133,7 @@ def partition(
             example's device id.
         alpha: The Dirichlet concentration. Smaller values make the data more non-IID.
         seed: The random seed. The same seed gives the same partition.
+        model: The result of `build`, if ``x`` is a path. It determines the size of pictures and the class numbers.
 
     Returns:
         A dictionary that maps each device id to its ``(x, y)`` or ``(x, y, sample_weight)``. A dictionary of arrays
@@ -135,9 +142,8 @@ def partition(
     Raises:
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
     """
-    if is_dataset(x):
-        # One device's memory limit does not apply to the data of a whole fleet.
-        x, y, weights = _read_dataset(x, DataConfig(max_mib=1 << 20), "partition")
+    if isinstance(x, str | Path) or is_dataset(x):
+        x, y, weights = _read_whole(x, model)
         if sample_weight is None:
             sample_weight = weights
     if isinstance(x, Mapping):
@@ -146,6 +152,8 @@ def partition(
     else:
         xs = np.asarray(x)
     rng = np.random.default_rng(seed)
+    if box_rows.is_ragged(y, len(xs)):
+        y = box_rows.stack(y, "y")
     ys = None if y is None else _for_each(xs, y, "y")
     arrays = [xs, ys]
     if sample_weight is not None:
@@ -179,6 +187,21 @@ def partition(
         case _:
             raise ConfigError(f"by = {by!r}: expected 'dirichlet', 'shards', 'iid', or the values of a column")
     return {name: take(part) for name, part in zip(_ids(devices), parts, strict=True)}
+
+
+def _read_whole(source: Any, model: Run | None) -> tuple[Any, Any, Any]:
+    """Return the examples at a path or in a PyTorch dataset as ``(x, y, sample_weight)``."""
+    # One device's memory limit does not apply to the data of a whole fleet.
+    config = DataConfig(max_mib=1 << 20)
+    if is_dataset(source):
+        return _read_dataset(source, config, "partition")
+    card = getattr(model, "card", None)
+    if card is None:
+        raise ConfigError(f"{source} can be read only for a built model. Pass model=fleetfed.build(...)")
+    data = dataset.load(replace(config, path=Path(source)), card)
+    for note in data.notes:
+        warnings.warn(f"{source}: {note}", stacklevel=3)
+    return datasets.Examples(data.x, data.y, data.weights()).arrays
 
 
 def _for_each(x: Array, values: ArrayLike | Mapping[str, ArrayLike], what: str) -> Array:

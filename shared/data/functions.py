@@ -16,6 +16,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.shared.data import torch_data
+from fleetfed.shared.data.boxes import rows as box_rows
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays, objects_as_text
@@ -261,8 +262,13 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         x = x[list(columns)]
     try:
         inputs = x if several else {config.x: x}
+        if targets.objects and y is None:
+            inputs = dict(inputs)
+            y = inputs.pop(config.y, None)
         arrays = {str(name): _as_array(part) for name, part in inputs.items()}
         examples = _first_length(arrays.values())
+        if y is not None and (targets.objects or (not targets.needed and box_rows.is_ragged(y, examples))):
+            y = box_rows.stack(y, where)
         for stem, given in ((config.y, y), (config.sample_weight, w)):
             arrays |= _named_parts(stem, by_position(given, examples, len(targets.outputs)))
     except ValueError as error:

@@ -38,8 +38,10 @@ _SAMPLE: Final = 31
 """Headers that are read among the `_RECENT` files, to find the usual sample rate, bit depth and shape."""
 
 Shape = tuple[int, ...]
-_Entry = tuple[Path, int, int]
+Entry = tuple[Path, int, int]
 """A file's relative path, size and modification time."""
+Labels = Callable[[Entry], tuple[Array, object]]
+"""Returns a file's target, and the record from which the example's fingerprint is made."""
 
 
 def is_media(path: Path) -> bool:
@@ -47,7 +49,7 @@ def is_media(path: Path) -> bool:
     return path.suffix.lower() in IMAGES + AUDIO and not path.name.startswith(".")
 
 
-def listing(directory: Path) -> Iterator[_Entry]:
+def listing(directory: Path) -> Iterator[Entry]:
     """Yield the relative path, size and modification time of each file that is not hidden, in a fixed order.
 
     Raises:
@@ -80,9 +82,7 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
         ConfigError: There are no such files, too many are unusable, or the library is not installed.
         OSError: A directory cannot be read.
     """
-    config = intake.config
     found = sorted(listing(directory), key=lambda entry: entry[2])
-    cache = Cache(config.cache, "model" if targets.card else "statistics")
     entries = [entry for entry in found if is_media(entry[0])]
     if not entries:
         message = f"{directory} is a directory without images, audio files or an example store"
@@ -90,7 +90,14 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
     others = [path for path, _, _ in found if not is_media(path)]
     if others:
         intake.notes.append(f"ignored {len(others)} files that are not images or audio, such as {others[-1]}")
-    reader = _Reader(directory, entries, intake, targets, cache)
+    return read_entries(intake, directory, entries, targets)
+
+
+def read_entries(
+    intake: Intake, directory: Path, entries: list[Entry], targets: Targets, labels: Labels | None = None
+) -> Content:
+    """Like `read`, for these files, listed oldest first. ``labels`` replaces the names of their subdirectories."""
+    reader = _Reader(directory, entries, intake, targets, labels)
     content = functions.join(reader.newest_first(), intake, targets)
     return content.map(lambda part: part[::-1])
 
@@ -98,16 +105,19 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
 class _Reader:
     """One reading of a directory's media files. ``entries`` lists them oldest first."""
 
-    def __init__(self, directory: Path, entries: list[_Entry], intake: Intake, targets: Targets, cache: Cache) -> None:
+    def __init__(
+        self, directory: Path, entries: list[Entry], intake: Intake, targets: Targets, labels: Labels | None
+    ) -> None:
         self._directory = directory
         self._entries = entries
         self._intake = intake
-        self._cache = cache
+        self._labels = labels or self._class_of
+        self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         self._decoder = _choose_decoder(directory, entries, intake.config, targets)
-        labels = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
-        most_have_labels = len(entries) - len(labels) <= MOST_UNUSABLE * len(entries)
-        self._is_labeled = targets.needed or (targets.card is None and most_have_labels)
-        longest_label = max(map(len, labels), default=1)
+        classes = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
+        most_have_labels = len(entries) - len(classes) <= MOST_UNUSABLE * len(entries)
+        self._is_labeled = labels is not None or targets.needed or (targets.card is None and most_have_labels)
+        longest_label = max(map(len, classes), default=1)
         self._label_dtype = f"U{longest_label}"
 
     def newest_first(self) -> Iterator[SourcedBatch]:
@@ -116,8 +126,9 @@ class _Reader:
         examples = files = padded = 0
         for entry in reversed(self._entries):
             try:
+                label, record = self._labels(entry)
                 for part in self._parts(entry):
-                    batch = self._batch(entry, part["x"][::-1], held=examples)
+                    batch = self._batch(part["x"][::-1], label, record, held=examples)
                     examples += len(batch.origins)
                     if part.get("padded"):
                         padded += 1
@@ -136,10 +147,14 @@ class _Reader:
         if padded:
             intake.notes.append(f"{padded} of {files} recordings are too short, and were padded with silence")
 
-    def _parts(self, entry: _Entry) -> Iterator[dict[str, Array]]:
+    def _class_of(self, entry: Entry) -> tuple[Array, object]:
         path = self._directory / entry[0]
         if self._is_labeled and path.parent == self._directory:
             raise ConfigError(f"{path} has no class. Move it into a subdirectory named after its class")
+        return np.array(entry[0].parts[0], dtype=self._label_dtype), entry
+
+    def _parts(self, entry: Entry) -> Iterator[dict[str, Array]]:
+        path = self._directory / entry[0]
         for number in itertools.count():
             decode = partial(_decode, self._decoder, path, number)
             if path.suffix.lower() == ".wav":
@@ -153,11 +168,9 @@ class _Reader:
             if not part.get("more"):
                 return
 
-    def _batch(self, entry: _Entry, x: Array, *, held: int) -> SourcedBatch:
+    def _batch(self, x: Array, label: Array, record: object, *, held: int) -> SourcedBatch:
         """Return as many of a file's examples as fit into the memory, in addition to the ``held`` ones."""
         config = self._intake.config
-        path, _, _ = entry
-        label = np.array(path.parts[0], dtype=self._label_dtype)
         example_bytes = x[0].nbytes
         if self._is_labeled:
             example_bytes += label.nbytes
@@ -165,11 +178,11 @@ class _Reader:
         x = x[: len(x) - surplus]
         arrays = {config.x: x}
         if self._is_labeled:
-            arrays[config.y] = np.full(len(x), label)
-        return SourcedBatch(arrays, of_records([entry]).repeat(len(x)))
+            arrays[config.y] = np.full((len(x), *label.shape), label)
+        return SourcedBatch(arrays, of_records([record]).repeat(len(x)))
 
 
-def _choose_decoder(directory: Path, entries: list[_Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
+def _choose_decoder(directory: Path, entries: list[Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
     recent = [path for path, _, _ in entries[-_RECENT:]]
     # A sample by hash rarely changes when a file is added.
     recent.sort(key=key_of)

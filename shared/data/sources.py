@@ -8,6 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from fleetfed.shared.data import files, functions, media, records, store
+from fleetfed.shared.data.boxes.directory import read_boxes
+from fleetfed.shared.data.boxes.layout import Layout, has_exports
+from fleetfed.shared.data.boxes.names import files_above
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints, of_records
@@ -29,10 +32,18 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
         if store.is_store(path):
             return functions.join(store.batches(path, intake), intake, targets)
         if path.is_dir():
-            return media.read(intake, path, targets)
+            return _read_directory(intake, path, targets)
         if records.is_records(path):
             return records.read(intake, path, targets)
         return files.read(intake, path, targets)
+
+
+def _read_directory(intake: Intake, path: Path, targets: Targets) -> Content:
+    if targets.objects or (targets.card is None and has_exports(path)):
+        return read_boxes(intake, path, targets)
+    if not targets.needed and has_exports(path) and (pictures := Layout(path).pictures):
+        return media.read_entries(intake, path, pictures, targets)
+    return media.read(intake, path, targets)
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
@@ -82,12 +93,19 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
             if store.is_store(path):
                 return store.fingerprints(path)
             if path.is_dir():
-                return of_records(entry for entry in media.listing(path) if media.is_media(entry[0]))
+                return _directory_fingerprints(path)
             if records.is_records(path):
                 return records.read_fingerprints(config, path)
             return files.read_fingerprints(path)
     except DataError as error:
         raise ValueError(str(error)) from error
+
+
+def _directory_fingerprints(path: Path) -> Fingerprints:
+    if has_exports(path):
+        layout = Layout(path)
+        return of_records(map(layout.record, layout.labeled))
+    return of_records(entry for entry in media.listing(path) if media.is_media(entry[0]))
 
 
 def stamp(config: DataConfig) -> tuple[object, ...]:
@@ -106,7 +124,7 @@ def _stamp(path: Path) -> object:
             for entry in media.listing(path):
                 is_readable = os.access(path / entry[0], os.R_OK)
                 total += hash((entry, is_readable))
-            return total
+            return total, *map(_stamp, files_above(path))
         status = path.stat()
     except (OSError, DataError) as error:
         return str(error)

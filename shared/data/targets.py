@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.shared.data.boxes import rows as box_rows
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import (
@@ -37,6 +38,7 @@ class Targets:
     Attributes:
         card: the same.
         outputs: the outputs that take a target.
+        objects: the classes of an object detector; None for any other model.
         several: whether targets are named by output, because the model has several outputs.
         names: the class names. Without a model, they are collected in order of appearance.
         notes: notes for the user on labels that `fit` did not use.
@@ -65,6 +67,10 @@ class Targets:
             self.names = list(self._output.class_names)
             self._classes = self._output.classes
             self._ignored = self._output.ignore_class
+        self.objects = card.objects if card else None
+        if self.objects:
+            self.names = list(self.objects.names)
+            self._classes = self.objects.classes
         self._numbers = _numbers_by_name(self.names)
 
     @property
@@ -89,11 +95,11 @@ class Targets:
         text = str(label).strip()
         # A class may have a name such as "NaN" or "2.5".
         if isinstance(label, str) and not text.isdigit() and text.casefold() in self._numbers:
-            return self._named(text, count)
+            return self.named(text, count)
         try:
             value = float(text.replace(",", "."))
         except ValueError:
-            return self._named(text, count)
+            return self.named(text, count)
         if self.card is None and math.isfinite(value):
             return value
         if value != value or not value.is_integer():
@@ -107,7 +113,8 @@ class Targets:
             raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
 
-    def _named(self, text: str, count: int) -> int:
+    def named(self, text: str, count: int = 1) -> int:
+        """Like `number`, for a label that is a name even if it looks like a number."""
         number = self._numbers.get(text.casefold())
         if number is None and text and self.card is None and len(self.names) < _MOST_LABELS:
             number = len(self.names)
@@ -154,6 +161,9 @@ class Targets:
             return np.empty((examples, 0), dtype=np.float32)
         if self.card is None and y.dtype.names:
             return y
+        if self.objects:
+            boxes, self.notes = box_rows.fit(y, self.objects, where)
+            return boxes
         if self.several:
             if len(self.outputs) > 1 and not y.dtype.names:
                 message = f"{where}: the data has one target, but the model has the outputs"

@@ -1,0 +1,123 @@
+"""Read a directory of pictures with label files in YOLO's text format.
+
+A box is in shares of the upright picture, as labeling tools show it. The media reader turns a picture upright and
+stretches it, so the box's numbers stay as they are. Label files are small, and are not cached.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from pathlib import Path
+
+from fleetfed.shared.data import media
+from fleetfed.shared.data.boxes import rows
+from fleetfed.shared.data.boxes.layout import Layout, has_exports
+from fleetfed.shared.data.boxes.names import Names, files_above, read_names
+from fleetfed.shared.data.files import Content, text_of
+from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.data.text_table import read_lines
+from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.boxes import MOST_CLASSES
+
+
+def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Content:
+    """Read the newest labeled pictures; return and raise as `media.read`."""
+    layout = Layout(directory)
+    if not (layout.labeled and has_exports(directory)):
+        raise DataError(
+            DataProblem.MISSING,
+            f"{directory} has no labeled pictures. An object detector needs images/NAME.jpg and labels/NAME.txt, "
+            "or both files next to a classes.txt. Export in YOLO's format, and use the export's top directory",
+        )
+    labels = _Labels(directory, layout, targets)
+    content = media.read_entries(intake, directory, layout.labeled, targets, labels.read)
+    intake.notes += [*layout.notes(), *labels.notes()]
+    return content
+
+
+class _Labels:
+    """Parses the label files of one reading, and gives their classes the model's numbers."""
+
+    def __init__(self, directory: Path, layout: Layout, targets: Targets) -> None:
+        self._directory = directory
+        self._layout = layout
+        self._targets = targets
+        self._polygons = 0
+        self._unnamed: set[int] = set()
+        parents = {layout.record(picture)[-1][0].parent for picture in layout.labeled}
+        self._names = {parent: self._find_names(parent) for parent in sorted(parents)}
+
+    def _find_names(self, parent: Path) -> Names | None:
+        """Return the names for the label files in a subdirectory."""
+        paths = self._layout.name_files
+        nearby = [
+            path for path in paths if parent.is_relative_to(path.parent) or path.parent == parent.parent / "images"
+        ]
+        names = read_names(self._directory / path for path in nearby) or read_names(files_above(self._directory))
+        if names and self._targets.card and not self._targets.names:
+            raise DataError(
+                DataProblem.UNFIT,
+                f"{names.file} names the classes, but the model does not, so they cannot be matched. Build the model "
+                "with its --label-file. If the labels already have the model's class numbers, remove the list of names",
+            )
+        return names
+
+    def read(self, picture: media.Entry) -> tuple[Array, object]:
+        """Return a picture's target and its record; raise `ConfigError` or `OSError` if it is unusable."""
+        file = self._layout.label_file(picture)
+        path = self._directory / file
+        found = []
+        with text_of(path) as text:
+            for number, line in read_lines(text):
+                try:
+                    found.append(self._parse(line, self._names[file.parent]))
+                except ValueError as error:
+                    raise DataError(DataProblem.UNFIT, f"{path}: line {number}: {error}") from error
+        try:
+            return rows.as_target(found), self._layout.record(picture)
+        except ValueError as error:
+            raise DataError(DataProblem.UNFIT, f"{path}: {error}") from error
+
+    def _parse(self, line: str, names: Names | None) -> list[float]:
+        try:
+            row = [float(word) for word in line.split()]
+        except ValueError:
+            row = []
+        if len(row) > 5 and len(row) % 2 and all(map(math.isfinite, row)):
+            row = [row[0], *_enclose(row[1::2], row[2::2])]
+            self._polygons += 1
+        if len(row) != 5:
+            remedy = (
+                "Export without confidences, track ids or angles" if len(row) == 6 else "Correct or remove the line"
+            )
+            raise ValueError(f"expected 5 numbers ({rows.FORM}), found {line.strip()[:60]!r}. {remedy}")
+        objects = self._targets.objects
+        rows.check_row(row, objects.classes if objects and not names else MOST_CLASSES)
+        return [self._model_class(int(row[0]), names), *row[1:]]
+
+    def _model_class(self, number: int, names: Names | None) -> int:
+        if names is None:
+            self._unnamed.add(number)
+            return number
+        if number not in names.by_number:
+            raise ValueError(f"class {number} has no name in {names.file}, which counts from 0. Correct one of them")
+        try:
+            return self._targets.named(names.by_number[number])
+        except ValueError as error:
+            raise ValueError(f"{error}. Give it the model's name in {names.file}, or remove its boxes") from error
+
+    def notes(self) -> Iterator[str]:
+        """Yield how the labels that were read have been interpreted."""
+        if self._polygons:
+            yield f"read {self._polygons} lines as polygons, and used the boxes around them"
+        objects = self._targets.objects
+        if self._unnamed and objects and objects.names:
+            meaning = ", ".join(f"{each} is {objects.name_of(each)!r}" for each in sorted(self._unnamed)[:3])
+            yield f"the labels have no class names, so the model's numbers apply ({meaning}). Add a classes.txt"
+
+
+def _enclose(x: list[float], y: list[float]) -> list[float]:
+    return [(min(x) + max(x)) / 2, (min(y) + max(y)) / 2, max(x) - min(x), max(y) - min(y)]

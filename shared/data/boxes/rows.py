@@ -1,0 +1,139 @@
+"""Validate, pad and count boxes. A *row* is a class number and a box."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array, ExamplesError
+from fleetfed.shared.model.boxes import MOST_BOXES, MOST_CLASSES, Objects
+
+FORM: Final = "class, center x, center y, width, height"
+_MOST_OUTSIDE: Final = 0.1
+"""The share of the picture by which a box may cross its edge. More is a sign of another format, such as corners."""
+_ROUNDING: Final = 1e-3
+
+
+def check_row(row: Sequence[float], classes: int = MOST_CLASSES) -> None:
+    """Raise `ValueError`, with the remedy, unless these five numbers are a class and a box."""
+    label, x, y, width, height = row
+    if not 0 <= label < classes or label % 1:
+        raise ValueError(f"expected a class from 0 to {classes - 1}, found {label:g}. Correct the class")
+    box = f"the box ({x:g}, {y:g}, {width:g}, {height:g})"
+    if max(x, y, width, height) >= 2:
+        raise ValueError(f"{box} is not in shares from 0 to 1. Divide pixels by the picture's width and height")
+    if not (width > 0 and height > 0):
+        raise ValueError(f"{box} needs a width and a height above 0. Correct or remove the box")
+    reach = max(abs(x - 0.5) + width / 2, abs(y - 0.5) + height / 2)
+    if not (0 <= x <= 1 and 0 <= y <= 1 and reach <= 0.5 + _MOST_OUTSIDE):
+        raise ValueError(f"{box} is not within the picture. Give its center and size, not its corners")
+
+
+def as_target(rows: Sequence[Sequence[float]]) -> Array:
+    """Pad the rows of one picture. Raise `ValueError` for too many, since an omitted object would teach background."""
+    if len(rows) > MOST_BOXES:
+        raise ValueError(f"expected at most {MOST_BOXES} boxes, found {len(rows)}. Cut the picture into smaller ones")
+    target = np.zeros((MOST_BOXES, 5), np.float32)
+    target[: len(rows)] = np.reshape(rows, (-1, 5))
+    return target
+
+
+def is_ragged(y: Any, pictures: int) -> bool:
+    """Return whether targets are a list with a varying number of rows for each picture."""
+    if not isinstance(y, list | tuple) or len(y) != pictures:
+        return False
+    shapes = {np.shape(each) for each in y}
+    return len(shapes) > 1 and all(shape == (0,) or shape[1:] == (5,) for shape in shapes)
+
+
+def stack(y: Any, where: str) -> Array:
+    """Return the rows of each picture as one padded array, with at least `MOST_BOXES` rows for each.
+
+    Raises:
+        DataError: they are not rows of five numbers.
+    """
+    expected = f"{where}: an object detector needs boxes of shape (k, 5) for each picture"
+    remedy = f"Give each box as five numbers: {FORM}"
+    try:
+        pictures = [np.asarray(each, np.float32) for each in y]
+    except (ValueError, TypeError) as error:
+        raise DataError(DataProblem.UNFIT, f"{expected} ({error}). {remedy}") from error
+    for at, rows in enumerate(pictures):
+        if rows.shape != (0,) and rows.shape[1:] != (5,):
+            raise DataError(DataProblem.UNFIT, f"{expected}, but example {at + 1} has shape {rows.shape}. {remedy}")
+    whole = np.zeros((len(pictures), max([MOST_BOXES, *map(len, pictures)]), 5), np.float32)
+    for target, rows in zip(whole, pictures, strict=True):
+        target[: len(rows)] = rows.reshape(-1, 5)
+    return whole
+
+
+def fit(y: Array, objects: Objects, where: str) -> tuple[Array, list[str]]:
+    """Return the targets for padded rows of shape (n, k, 5), and notes for the user.
+
+    Raises:
+        DataError: the shape is wrong. It is an `ExamplesError` if single pictures have unusable boxes.
+    """
+    padded = stack(y, where)
+    targets = padded[:, :MOST_BOXES]
+    good = np.ones(len(y), np.bool_)
+    message = ""
+    for at, picture in enumerate(padded):
+        rows = picture[picture.any(axis=1)].tolist()
+        try:
+            for row in rows:
+                check_row(row, objects.classes)
+            targets[at] = as_target(rows)
+        except ValueError as error:
+            good[at] = False
+            message = message or f"{where}: example {at + 1}: {error}"
+    if message:
+        raise ExamplesError(DataProblem.UNFIT, message, good)
+    notes = list(_note_classes(count_classes(targets), objects))
+    if clipped := sum(map(_clip, targets)):
+        notes.append(f"clipped {clipped} boxes at the edge of their picture")
+    return np.ascontiguousarray(targets), notes
+
+
+def _clip(target: Array) -> int:
+    """Clip one picture's boxes in place; return how many have changed."""
+    center, size = target[:, 1:3], target[:, 3:]
+    low, high = np.maximum(center - size / 2, 0), np.minimum(center + size / 2, 1)
+    is_outside = (size - (high - low) > _ROUNDING).any(axis=1)
+    target[is_outside, 1:] = np.hstack([(low + high) / 2, high - low])[is_outside]
+    return int(is_outside.sum())
+
+
+def _note_classes(counts: Counter[int], objects: Objects) -> Iterator[str]:
+    others = sorted(counts.keys() - set(objects.trained))
+    if not others:
+        return
+    found = first_names([objects.name_of(each) for each in others])
+    remedy = "Check the labels' classes, or name them with --train-class when you build the model"
+    if len(others) == len(counts):
+        trained = first_names([objects.name_of(each) for each in objects.trained])
+        yield f"all boxes are of {found}, and none of a trained class. The model will unlearn {trained}. {remedy}"
+    else:
+        boxes = sum(counts[each] for each in others)
+        yield f"{boxes} boxes are of classes that are not trained ({found}), and teach only positions. {remedy}"
+
+
+def count_classes(y: Array) -> Counter[int]:
+    """Return the number of boxes of each class, in one target or in many."""
+    return Counter(y[..., 0][y[..., 3] > 0].astype(int).tolist())
+
+
+def are_boxes(y: Array) -> bool:
+    """Return whether targets have the form of padded rows. Use it only where no model tells."""
+    if y.shape[2:] != (5,) or y.dtype.kind != "f" or not y.size:
+        return False
+    return bool(y.min() >= 0 and y[..., 1:].max() < 2 and not (y[..., 0] % 1).any())
+
+
+def main_classes(y: Array) -> Array:
+    """Return the most frequent class of each picture; -1 for one without boxes."""
+    return np.array([max(each, key=each.__getitem__, default=-1) for each in map(count_classes, y)], np.int32)
