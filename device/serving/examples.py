@@ -16,7 +16,7 @@ import math
 import sqlite3
 import time
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import date, datetime
 from numbers import Real
@@ -27,6 +27,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fleetfed.shared.data import store
+from fleetfed.shared.data.boxes.stored import Boxes, pack_boxes
 from fleetfed.shared.data.retention import DatedRows
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array
@@ -82,7 +83,9 @@ class Examples:
             classes = connection.execute("SELECT DISTINCT class FROM examples").fetchall()
             _retain(connection, {label for (label,) in classes})
 
-    def add(self, x: Arrays, label: Arrays | None = None, *, weight: float | None = None) -> None:
+    def add(
+        self, x: Arrays, label: Arrays | None = None, *, boxes: Boxes | None = None, weight: float | None = None
+    ) -> None:
         """Store one example.
 
         Every example must have the same arrays and shapes as those in the store. 8-bit and 16-bit integer arrays keep
@@ -92,19 +95,29 @@ class Examples:
             x: The input, without a batch axis. For a model with several inputs, pass a mapping keyed by input name.
             label: A class name, a class index or an array of targets. For a model with several outputs, pass a mapping
                 keyed by output name. Omit it for an autoencoder.
+            boxes: For an object detector, in place of ``label``: ``(class, center_x, center_y, width, height)`` for
+                each object, in shares of the picture. A class is a name or an index. ``[]`` marks a false alarm.
             weight: The example's sample weight. Pass it for all examples or for none.
 
         Raises:
-            ConfigError: A value is not finite, the weight or a class index is negative, or the example differs in form
-                from the stored ones.
+            ConfigError: A value is not finite, the weight or a class index is negative, a box is invalid, or the
+                example differs in form from the stored ones.
         """
-        self._insert([_example(_named(x, label, weight))])
+        examples = [_example(_named(x, label, weight))]
+        self._insert(examples if boxes is None else _with_boxes(examples, [boxes]))
 
-    def extend(self, x: Arrays, labels: Arrays | None = None, *, weights: ArrayLike | None = None) -> None:
+    def extend(
+        self,
+        x: Arrays,
+        labels: Arrays | None = None,
+        *,
+        boxes: Iterable[Boxes] | None = None,
+        weights: ArrayLike | None = None,
+    ) -> None:
         """Store a batch of examples, or none of them if one is invalid. This is much faster than `add` for each.
 
         Args:
-            x, labels, weights: The same as for `add`, with a leading axis of length n, which may be 0.
+            x, labels, boxes, weights: The same as for `add`, with a leading axis of length n, which may be 0.
 
         Raises:
             ConfigError: The lengths differ, or `add` would reject an example.
@@ -114,7 +127,7 @@ class Examples:
             raise ConfigError(f"extend() needs one entry per example in each array, but got {_describe(arrays)}")
         rows = zip(*arrays.values(), strict=True)
         if examples := [_example(dict(zip(arrays, map(np.asarray, row), strict=True))) for row in rows]:
-            self._insert(examples)
+            self._insert(examples if boxes is None else _with_boxes(examples, list(boxes)))
 
     def forget(self, *, before: date | None = None, since: date | None = None, label: str | int | None = None) -> int:
         """Delete the examples that match all given conditions, or all examples, and overwrite them in the file.
@@ -260,7 +273,8 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
         if array.dtype.kind == "U" and not array.ndim and str(array).strip():
             stored[name] = array
         elif array.dtype.kind not in "biuf" or not array.size:
-            raise ConfigError(f"{name}: expected numbers or one class name, got {array.tolist()!r:.60}")
+            found = f"{name}: expected numbers or one class name, got {array.tolist()!r:.60}"
+            raise ConfigError(f"{found}. For an object detector, pass `boxes`" if name == "y" else found)
         else:
             compact = array.ndim and array.dtype.kind != "f" and array.dtype.itemsize <= 2
             with np.errstate(over="ignore"):
@@ -268,6 +282,14 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
             if not np.isfinite(stored[name]).all():
                 raise ConfigError(f"{name} contains NaN, infinity or a number that is too large. Skip this example")
     return stored
+
+
+def _with_boxes(examples: list[dict[str, Array]], boxes: list[Boxes]) -> list[dict[str, Array]]:
+    if any(map(_is_label, examples[0])):
+        raise ConfigError("an example has both a label and boxes. Omit the label, since each box has its class")
+    if len(boxes) != len(examples):
+        raise ConfigError(f"boxes: expected {len(examples)} lists, got {len(boxes)}. Pass one for each picture")
+    return [example | pack_boxes(own) for example, own in zip(examples, boxes, strict=True)]
 
 
 def _is_label(name: str) -> bool:

@@ -11,6 +11,7 @@ from fleetfed.shared.data import files, functions, media, records, store
 from fleetfed.shared.data.boxes.directory import read_boxes
 from fleetfed.shared.data.boxes.layout import Layout, has_exports
 from fleetfed.shared.data.boxes.names import files_above
+from fleetfed.shared.data.boxes.stored import with_class_numbers
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints, of_records
@@ -30,7 +31,8 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """
     with files.data_errors(path):
         if store.is_store(path):
-            return functions.join(store.batches(path, intake), intake, targets)
+            batches = with_class_numbers(store.batches(path, intake), intake, targets)
+            return functions.join(batches, intake, targets)
         if path.is_dir():
             return _read_directory(intake, path, targets)
         if records.is_records(path):
