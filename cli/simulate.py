@@ -13,6 +13,7 @@ from fleetfed.cli.model_files import describing_options, imported, low_score_opt
 from fleetfed.cli.options import reject_partitioning
 from fleetfed.cli.round import add_setting
 from fleetfed.shared.system import extras, plugins
+from fleetfed.shared.system.console import printable
 
 
 @click.command(
@@ -105,6 +106,8 @@ def simulate(
         raise click.UsageError(f"--out must end in {start.card.suffix}")
     start = replace(start, card=datasets.name_columns(start.model, describe_model(start.card, **described), data, None))
     partition = datasets.load(data, datasets.PartitionConfig(devices=devices, scheme=scheme, seed=seed), start.card)
+    for note in partition.notes:
+        click.echo(f"Warning: {printable(note)}", err=True)
     validation, *parts = (each.arrays for each in (partition.validation, *partition.devices))
     arguments: dict[str, Any] = {
         "rounds": rounds,
