@@ -154,7 +154,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     show_default=True,
     help="Output directory.",
 )
-@click.option("--batch", type=click.IntRange(1, 4096), help="Batch size for training.  [default: 16]")
+@click.option("--batch", type=click.IntRange(1, 4096), help="Batch size for training.  [default: 16, or 4 for a YOLO]")
 @click.option(
     "--name",
     default="",

@@ -24,7 +24,7 @@ from fleetfed.shared.errors import ConfigError
 def build(
     model: Any,
     *,
-    batch: int = 16,
+    batch: int | None = None,
     name: str = "",
     class_names: Sequence[str] = (),
     label_file: str | Path | None = None,
@@ -53,7 +53,7 @@ def build(
 
     Args:
         model: A Keras model, the path of a .tflite, .keras or .h5 file, or ``"file.py:function"``.
-        batch: The batch size for training. It is fixed in the file.
+        batch: The batch size for training. It is fixed in the file. Defaults to 16, or to 4 for a YOLO.
         name: The name of the model. Defaults to the Keras model's name.
         class_names: The name of each class, in order.
         label_file: A text file with these names, one per line. A .tflite may have its own.
@@ -110,6 +110,8 @@ def build(
     for key in ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs"):
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
+    if batch is None:
+        del options["batch"]
     # Imported late, since it needs TensorFlow.
     from fleetfed.models import builder
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.assembly.built import BuiltModel, assemble
+from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
 from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.autodiff.program import Program
 from fleetfed.models.autodiff.signatures import write_program
@@ -57,7 +57,8 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     """
     original = choose_outputs(read_network(data), options.outputs)
     if family := find_family(data, original):
-        return _build_object_detector(data, original, family, options)
+        return _build_object_detector(data, original, family, replace(options, batch=options.batch or family.batch))
+    options = replace(options, batch=options.batch or DEFAULT_BATCH)
     if problems := find_problems(original):
         raise CannotBuildError(options.name, problems)
     if options.train_classes:

@@ -31,7 +31,8 @@ class ImportOptions:
         add_classes: the number of classes to append to the head, whose weights stay.
         outputs: the tensors to train up to, by name or number; empty for the file's outputs.
         card: the card of an inference-only export, whose descriptions of inputs and classes are kept; or None.
-        name, batch, class_names, task, y, clip, frozen, input_range, input_unit, columns: as for
+        batch: the examples of a training step; 0 for the default.
+        name, class_names, task, y, clip, frozen, input_range, input_unit, columns: as for
             `fleetfed.models.builder.build`.
 
     Raises:
@@ -48,7 +49,7 @@ class ImportOptions:
     add_classes: int = 0
     outputs: Sequence[str] = ()
     card: ModelCard | None = None
-    batch: int = DEFAULT_BATCH
+    batch: int = 0
     class_names: Sequence[str] = ()
     task: str = ""
     y: Any = None
@@ -59,7 +60,7 @@ class ImportOptions:
     columns: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        check_options(self.batch, self.frozen, self.input_range)
+        check_options(self.batch or DEFAULT_BATCH, self.frozen, self.input_range)
         if self.task and self.task not in _TASKS:
             raise ConfigError(f"`task` must be one of {', '.join(_TASKS)}, not {self.task!r}")
         if self.last_layers < 0:

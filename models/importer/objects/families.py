@@ -29,12 +29,16 @@ class Ssd:
 
     Attributes:
         name, depth, rate: the family's name, the layers that learn in each branch, and Adam's learning rate.
+        batch: the default for the pictures of a step. It determines a device's memory.
         boxes, logits: the tensors that `decode` takes.
         outputs, scales: those of `Origin`.
         objects: its classes, without names, and none of them trained.
     """
 
-    name, depth, rate = "SSD", 1, 3e-3
+    name = "SSD"
+    depth = 1
+    rate = 3e-3
+    batch = 16
 
     def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
         settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
@@ -69,7 +73,10 @@ class Ssd:
 class Yolo:
     """A file whose only output has the shape (1, 4 + classes, candidates). `Ssd` documents the members."""
 
-    name, depth, rate = "YOLOv8", 2, 1e-3
+    name = "YOLOv8"
+    depth = 2
+    rate = 1e-3
+    batch = 4
 
     def __init__(self, network: Network, output: int, sigmoid: Node, picture: tuple[int, ...]) -> None:
         self.boxes, self.logits, self.outputs = output, sigmoid.inputs[0], (output,)

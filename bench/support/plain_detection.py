@@ -1,0 +1,88 @@
+"""Run and score an SSD or a YOLOv8 file as a camera's application does. This shares no code with FleetFed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from ai_edge_litert.interpreter import Interpreter
+from PIL import Image, ImageOps
+
+SHOWN: Final = 0.4
+
+
+def _overlaps(box: Any, others: Any) -> Any:
+    low = np.maximum(box[:2] - box[2:] / 2, others[:, :2] - others[:, 2:] / 2)
+    high = np.minimum(box[:2] + box[2:] / 2, others[:, :2] + others[:, 2:] / 2)
+    shared = np.maximum(high - low, 0).prod(1)
+    return shared / (box[2:].prod() + others[:, 2:].prod(1) - shared + 1e-9)
+
+
+def detect(file: bytes, pictures: list[Path]) -> list[Any]:
+    """Return each picture's detections by an 8-bit file, the best first: rows of a score, a class and a box."""
+    runtime = Interpreter(model_content=file, num_threads=1)
+    runtime.allocate_tensors()
+    (given,), results, found = runtime.get_input_details(), runtime.get_output_details(), []
+    for path in pictures:
+        picture = ImageOps.exif_transpose(Image.open(path)).convert("RGB")
+        pixels = np.array(picture.resize(tuple(given["shape"][[2, 1]]), Image.Resampling.BILINEAR), int)
+        runtime.set_tensor(given["index"], (pixels + np.iinfo(given["dtype"]).min).astype(given["dtype"])[None])
+        runtime.invoke()
+        outputs = [runtime.get_tensor(each["index"])[0] for each in results]
+        if len(outputs) == 4:
+            top, left, bottom, right = outputs[0].T
+            rows = np.c_[outputs[2], outputs[1], (left + right) / 2, (top + bottom) / 2, right - left, bottom - top]
+            found.append(rows[: int(outputs[3])])
+        else:
+            scale, zero = results[0]["quantization"]
+            found.append(_suppress((outputs[0].T.astype(np.float32) - zero) * scale))
+    return found
+
+
+def _suppress(candidates: Any) -> Any:
+    rows = np.c_[candidates[:, 4:].max(1), candidates[:, 4:].argmax(1), candidates[:, :4]]
+    rows = rows[np.argsort(-rows[:, 0], kind="stable")]
+    rows, kept = rows[rows[:, 0] > 0.001][:300], []
+    while len(rows):
+        best, rows = rows[0], rows[1:]
+        kept.append(best)
+        rows = rows[(rows[:, 1] != best[1]) | (_overlaps(best[2:], rows[:, 2:]) < 0.5)]
+    return np.reshape(kept, (-1, 6))
+
+
+def _hits(detections: list[Any], labels: list[Any]) -> tuple[Any, Any]:
+    """Return all scores in falling order, and whether each detection has found a label. Labels lack the score."""
+    pairs = []
+    for rows, truth in zip(detections, labels, strict=True):
+        left = truth
+        for row in rows:
+            quality = _overlaps(row[2:], left[:, 1:]) * (left[:, 0] == row[1])
+            is_hit = quality.max(initial=0) >= 0.5
+            pairs.append((row[0], is_hit))
+            if is_hit:
+                left = np.delete(left, quality.argmax(), 0)
+    scores, hits = np.reshape(sorted(pairs, key=lambda each: -each[0]), (-1, 2)).T
+    return scores, hits
+
+
+def score_people(detections: list[Any], labels: list[Any]) -> dict[str, float]:
+    """Return AP50 for class 0, and its precision and recall at `SHOWN`."""
+    scores, hits = _hits([each[each[:, 1] == 0] for each in detections], labels)
+    envelope = np.maximum.accumulate((hits.cumsum() / np.arange(1, len(hits) + 1))[::-1])[::-1]
+    people, shown = sum(map(len, labels)), hits[scores >= SHOWN]
+    precision = shown.sum() / max(len(shown), 1)
+    return {"AP50": envelope @ hits / people, "precision": precision, "recall": shown.sum() / people}
+
+
+def agreement(detections: list[Any], originals: list[Any]) -> dict[str, float]:
+    """Return how many of the original's detections remain, and how many others are new, from `SHOWN` on."""
+    counts = {}
+    for name, is_person in (("people", True), ("others", False)):
+        new, old = (
+            [rows[(rows[:, 0] >= SHOWN) & ((rows[:, 1] == 0) == is_person)] for rows in each]
+            for each in (detections, originals)
+        )
+        _, hits = _hits(new, [each[:, 1:] for each in old])
+        counts |= {f"{name} kept": hits.sum(), f"{name} new": len(hits) - hits.sum()}
+    return counts
