@@ -85,7 +85,7 @@ def train(start: Any, data: Any, rounds: int, **settings: Any) -> Any:
     up, down = (last[key] / last["contributors"] / 1000 for key in ("bytes_up", "bytes_down"))
     print(
         f"  per device: {later:.1f} s of CPU time a round ({first:.1f} s with the frozen base), {up:.0f} kB up, "
-        f"{down:.0f} kB down. This process has needed {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 976.6:.0f} MB"
+        f"{down:.0f} kB down. Peak of this process: {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 976.6:.0f} MB"
     )
     return run
 

@@ -1,0 +1,122 @@
+"""Tiny object detectors of both families import, learn the named classes, and are written back."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from fleetfed_testing.deployed import changed, imported
+from fleetfed_testing.object_detectors import FAMILIES, NAMES, model, original, squares, ssd, yolo
+
+from fleetfed.models.export.graph import interpreter_of
+from fleetfed.shared.data.rehearsal import measure_agreement, read_rehearsal
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.detections import agreement, detect
+from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.scores import imported_losses
+from fleetfed.shared.model.write_back import write_back
+
+PICTURES, Y = squares(64)
+X = PICTURES / np.float32(255)
+
+
+def trained(built, y=Y, epochs=25) -> bytes:
+    with Model(built.data, built.card) as runtime:
+        for _ in range(epochs):
+            runtime.train_epoch(X, y, optimizer=Adam(lr=0.01), order=np.arange(len(X)))
+        return changed(built, lambda _: runtime.get_weights())
+
+
+def released(built, file):
+    return OrdinaryModel(write_back(file, built.card).data, built.card)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_named_classes_learn_and_the_scores_of_the_other_stay_the_same(family) -> None:
+    built = imported(original(family), train_classes=["0", "2"], last_layers=1, input_range=(0, 1))
+    pictures, y = squares(30, seed=1)
+    y[y[..., 0] == 1] = 0
+    before, after = (released(built, each).infer(pictures / np.float32(255)) for each in (built.data, trained(built)))
+    np.testing.assert_array_equal(after[..., 5], before[..., 5])
+    after[..., 5] = 0
+    assert built.card.objects
+    assert agreement(before, y, built.card.objects) < 0.5 < 0.9 < agreement(after, y, built.card.objects)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_written_back_file_has_the_loss_of_the_trainable_one_also_for_equal_boxes(family) -> None:
+    built, y = model(family), Y.copy()
+    y[:, 2] = y[:, 0]
+    y[:, 2, 0] = 2 - y[:, 0, 0]
+    # Outside the file, a probability counts as at least 1 / 512. Small weights stay above that.
+    file = changed(built, lambda weights: weights * 0.3)
+    with Model(file, built.card) as runtime:
+        expected = runtime.evaluate(X, y).loss_sum
+    assert imported_losses(built.card, released(built, file).infer(X), X, y).sum() == pytest.approx(expected, rel=1e-3)
+
+
+def test_detections_equal_those_of_the_post_processing_operator() -> None:
+    built = model("ssd")
+    assert built.card.objects
+    file = trained(built, epochs=3)
+    runtime = interpreter_of(write_back(file, built.card).data)
+    runtime.allocate_tensors()
+    for picture in X[Y[:, 1, 3] > 0][:5]:
+        runtime.set_tensor(0, picture[None])
+        runtime.invoke()
+        corners, labels, scores, _ = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        found = detect(released(built, file).infer(picture[None])[0], built.card.objects)
+        assert found["score"] == pytest.approx(scores, abs=1e-5)
+        top, left, bottom, right = corners[0]
+        box = (left + right) / 2, (top + bottom) / 2, right - left, bottom - top
+        assert [found["label"][0], *found["box"][0]] == pytest.approx([labels[0], *box], abs=1e-5)
+
+
+def test_pictures_without_labels_end_false_alarms() -> None:
+    built = replace(model(), data=trained(model()))
+    before, after = (released(built, each).infer(X)[..., 4].max() for each in (built.data, trained(built, 0 * Y)))
+    assert after < 0.4 < before
+
+
+def test_yolo_with_boxes_in_pixels_gives_the_same_candidates() -> None:
+    built, usual = imported(yolo(in_pixels=True), train_classes=["0"], input_range=(0, 1)), model("yolo")
+    np.testing.assert_allclose(released(built, built.data).infer(X), released(usual, usual.data).infer(X), atol=1e-5)
+
+
+def test_rehearsal_has_the_originals_detections_and_its_agreement_shows_forgetting() -> None:
+    taught = write_back(trained(model()), model().card).data
+    built = imported(taught, train_classes=["0", "2"], input_range=(0, 1), examples=PICTURES, rehearse=True)
+    rows = read_rehearsal(built.data, built.card)[0].y
+    assert set(rows[rows[..., 3] > 0, 0]) >= {0, 2}
+    assert measure_agreement(built.data, built.card) == {"agreement": 1}
+    assert measure_agreement(trained(built, 0 * Y), built.card)["agreement"] < 0.6
+
+
+def test_label_map_may_begin_with_the_background() -> None:
+    objects = imported(ssd(), class_names=["???", *NAMES], train_classes=["Green"]).card.objects
+    assert objects
+    assert (objects.names, objects.trained) == (NAMES, (1,))
+
+
+def test_card_with_a_filter_that_the_original_lacks_is_not_written_back() -> None:
+    card = model().card
+    assert card.origin
+    layers = tuple(replace(each, filters=(1, 99)) if each.filters else each for each in card.origin.layers)
+    with pytest.raises(ConfigError, match="does not have the trained filters"):
+        write_back(model().data, replace(card, origin=replace(card.origin, layers=layers)))
+
+
+@pytest.mark.parametrize(
+    ("squash", "options", "message"),
+    [
+        ("LOGISTIC", {}, "--train-class"),
+        ("LOGISTIC", {"train_classes": ["person"]}, "no classes 'person'.*--label-file"),
+        ("LOGISTIC", {"train_classes": ["3"]}, "from 0 to 2"),
+        ("LOGISTIC", {"add_classes": 1}, "classes and task are fixed"),
+        ("LOGISTIC", {"examples": PICTURES}, "Add --rehearse"),
+        ("SOFTMAX", {"train_classes": ["0"]}, "SSD, but without sigmoid"),
+    ],
+)
+def test_file_or_options_that_do_not_fit_are_rejected(squash, options, message) -> None:
+    with pytest.raises(ConfigError, match=message):
+        imported(ssd(squash), **options)
