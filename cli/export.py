@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import click
 
@@ -20,6 +21,7 @@ class _Compared(TypedDict):
     bytes: int
     metric: str
     value: float
+    others: NotRequired[dict[str, float]]
 
 
 class _Facts(TypedDict, total=False):
@@ -138,8 +140,16 @@ def export(
     compared = facts.pop("compared", [])
     output.pairs(facts)
     if compared:
-        rows = [(row["weights"], format_size(row["bytes"]), f"{row['value']:.4g}") for row in compared]
-        output.table(("weights", "size>", f"{compared[0]['metric']}>"), rows, title=f"On the examples of {data}:")
+        _print_comparison(compared, title=f"On the examples of {data}:")
+
+
+def _print_comparison(compared: list[_Compared], *, title: str) -> None:
+    rows = []
+    for row in compared:
+        values = row["value"], *row.get("others", {}).values()
+        rows.append((row["weights"], format_size(row["bytes"]), *(f"{each:.4g}" for each in values)))
+    names = compared[0]["metric"], *compared[0].get("others", {})
+    output.table(("weights", "size>", *(f"{each}>" for each in names)), rows, title=title)
 
 
 def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
@@ -174,7 +184,7 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
     """Write the original file with the trained weights; return the facts to print."""
     from fleetfed.models import tflite_source
     from fleetfed.models.export.compare import Comparison
-    from fleetfed.models.importer.original import predict
+    from fleetfed.models.importer.original import predict_batches
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.model.interpreter import Model
     from fleetfed.shared.model.write_back import original_of, write_back
@@ -191,16 +201,17 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
         comparison = Comparison(data, card)
         with Model(trained, card) as model:
             rows = (
-                ("original", original, predict(original, card, comparison.x)),
-                ("trained", trained, model.infer(comparison.x)),
-                ("written back", written.data, predict(written.data, card, comparison.x)),
+                ("original", original, comparison.measure(partial(predict_batches, original, card))),
+                ("trained", trained, comparison.measure(lambda batches: map(model.infer, batches))),
+                ("written back", written.data, comparison.measure(partial(predict_batches, written.data, card))),
             )
         facts["compared"] = []
-        for name, file, outputs in rows:
-            score = comparison.score_outputs(outputs)
-            facts["compared"].append(
-                {"weights": name, "bytes": len(file), "metric": score.metric, "value": score.value}
-            )
+        for name, file, scores in rows:
+            (metric, value), *others = scores.items()
+            row: _Compared = {"weights": name, "bytes": len(file), "metric": metric, "value": value}
+            if others:
+                row["others"] = dict(others)
+            facts["compared"].append(row)
     write_atomic(out, written.data)
     return facts
 
@@ -221,6 +232,11 @@ def _write(
     from fleetfed.shared.system.files import write_atomic
 
     card = ModelCard.decode(encoded)
+    if card.objects and not whole:
+        remedy = "Omit --int8, --keras and --after" if card.origin else "It cannot be written back, so pass --trainable"
+        raise ConfigError(
+            f"model {card.name} is an object detector, which is exported in its original format. {remedy}"
+        )
     if source:
         from fleetfed.models.export.keras_model import save_keras
 

@@ -60,7 +60,9 @@ def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool
         rows = zip(classes, found.matrix, strict=True)
         _table("true \\ predicted", {name: dict(zip(classes, row, strict=True)) for name, row in rows}, counts=True)
     elif matrix and classes:
-        console.print_lines("there is no confusion matrix, because the model is multi-label or has too many classes")
+        console.print_lines(
+            "there is no confusion matrix, because the model is multi-label, detects objects or has too many classes"
+        )
     print()
 
 

@@ -248,7 +248,7 @@ def build(
         "parameters": card.parameters,
         "input_shape": list(card.input_shape),
         "input_range": list(card.inputs[0].range),
-        "classes": card.classes,
+        "classes": card.objects.classes if card.objects else card.classes,
         "batch": card.batch,
     }
     if as_json:
@@ -308,9 +308,11 @@ def check(
 ) -> int:
     """Check whether a model can be built, and list what devices do differently.
 
-    SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds, and
-    writes nothing. With --data, it also shows what the model sees of that data, and a trained classifier's score. A
+    SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds.
+    With --data, it also shows what the model sees of that data, and a trained classifier's score. A
     Keras model for pictures is built for that. The exit code is 2 if the model cannot be built, or scores near chance.
+
+    For an object detector, it draws labels and detections into a new file in the current directory.
     """
     _reject_logs(source, data)
     given = {name: value for name, value in options.items() if value}
@@ -370,11 +372,19 @@ def _diagnose_keras(
 
 
 def _preview(found: Findings, built: BuiltModel | None, data: Path | None) -> Preview:
-    from fleetfed.sdk import preview
+    from fleetfed.sdk import box_drawing, preview
 
     if built is None or data is None:
         return preview.without_data(found.inputs, built.card if built else None)
-    return preview.of_path(built.data, built.card, data)
+    seen = preview.of_path(built.data, built.card, data)
+    if not seen.samples:
+        return seen
+    try:
+        path = box_drawing.save_drawing(seen.samples, built.card, Path())
+    except (ConfigError, OSError) as error:
+        return replace(seen, warnings=[*seen.warnings, f"the boxes were not drawn: {error}"])
+    line = f"{path} shows {len(seen.samples)} of your pictures, with labels in green and detections in red."
+    return replace(seen, lines=[*seen.lines, line])
 
 
 @model.command(

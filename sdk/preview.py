@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.models.assembly.pictures import describe_pixels, describe_resizing
+from fleetfed.sdk.box_drawing import Sample
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.data import dataset
@@ -19,15 +20,22 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.boxes import SHOWN_SCORE, Objects
 from fleetfed.shared.model.card import Input, ModelCard
 from fleetfed.shared.model.chance import LIKELY_CAUSES, has_trained_head, is_near_chance
+from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
+from fleetfed.shared.model.detections import detect, labeled
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.scores import answers_of
 from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
+from fleetfed.shared.wire.metric import describe_detection_scores
 
 _MOST_SCORED: Final = 400
+_MOST_DETECTED: Final = 24
+"""An object detector can take a second for each picture."""
+_MOST_DRAWN: Final = 6
 _FEWEST_JUDGED: Final = 10
 _MOST_LISTED: Final = 12
 _LUCK: Final = 0.03
@@ -45,6 +53,7 @@ class Preview:
         accuracy: that of a trained head, from 0 to 1; None for other models.
         guessing: why training should not start, or an empty string.
         notes: what reading the data has skipped or found odd. Devices report that too.
+        samples: a few pictures of an object detector, with their labels and detections.
     """
 
     lines: list[str] = field(default_factory=list)
@@ -52,6 +61,7 @@ class Preview:
     accuracy: float | None = None
     guessing: str = ""
     notes: list[str] = field(default_factory=list)
+    samples: list[Sample] = field(default_factory=list)
 
     def check(self, *, allow_low_score: bool) -> None:
         """Raise `ConfigError` if the model only guesses, unless that is allowed."""
@@ -73,11 +83,13 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
         return Preview()
     notes: list[str] = []
     parts = _read(sources, card, notes)
+    if card.objects:
+        return replace(_preview_objects(_open(file, card), card.objects, parts, len(sources)), notes=notes)
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
         return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
 
-    model = OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
+    model = _open(file, card)
     rng = np.random.default_rng(0)
     lines, labels, answers = [], [], []
     counts: Counter[int] = Counter()
@@ -110,6 +122,41 @@ def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
         if each.pixel_rule is not None and len(each.shape) == 3:
             lines += [describe_resizing(each), describe_pixels(each)]
     return Preview(lines + (_describe_classes(card) if card else []))
+
+
+def _open(file: bytes, card: ModelCard) -> Model | OrdinaryModel:
+    return OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
+
+
+def _preview_objects(model: Model | OrdinaryModel, objects: Objects, parts: Iterator[Dataset], devices: int) -> Preview:
+    """Score an object detector. A low score stops nothing, because it is usual for a stock file on new pictures."""
+    rng = np.random.default_rng(0)
+    lines: list[str] = []
+    pictures: list[Matches] = []
+    samples: list[Sample] = []
+    counts: Counter[int] = Counter()
+    for data in parts:
+        lines = lines or list(_describe_pictures(model.card, data))
+        counts.update(labeled(np.concatenate(data.y))[:, 0].astype(int).tolist())
+        own = []
+        for index in rng.permutation(len(data))[: math.ceil(_MOST_DETECTED / devices)]:
+            x, y = data.batch(index[None])
+            outputs = model.infer(x)
+            pictures += match(outputs, y, objects)
+            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, SHOWN_SCORE)))
+        own.sort(key=lambda each: not len(each.labels))
+        samples = (samples + own[: math.ceil(_MOST_DRAWN / devices)])[:_MOST_DRAWN]
+    listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MOST_LISTED))
+    lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
+    if scores := describe_detection_scores(measure_matches(pictures, objects).values):
+        lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}.")
+    warnings = [
+        f"the trained class {printable(objects.name_of(each))} has no label, so the model would unlearn it. Check "
+        "--train-class, and the class numbers in the labels"
+        for each in objects.trained
+        if not counts[each]
+    ]
+    return Preview(lines, warnings[:_MOST_LISTED], samples=samples)
 
 
 def _describe_classes(card: ModelCard) -> list[str]:

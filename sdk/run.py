@@ -42,6 +42,7 @@ from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
 from fleetfed.shared.wire.metric import (
     AGREEMENT,
+    AP50,
     BASELINE_WARNINGS,
     COUNTED,
     HOLDOUT_IN_PERCENT,
@@ -52,6 +53,7 @@ from fleetfed.shared.wire.metric import (
     Metric,
     Score,
     baseline_warnings,
+    holdout_name,
 )
 
 if TYPE_CHECKING:
@@ -85,6 +87,8 @@ COLUMNS: Final = (
 """The columns of the history. They are described in docs/how-to/python.md."""
 _OPTIONAL: Final = (
     *(name for each in COUNTED for name in (each.value, each.of_holdout)),
+    AP50,
+    holdout_name(AP50),
     AGREEMENT,
     *(name for each in BASELINE_WARNINGS for name in (each.of_baseline, each.of_holdout_baseline)),
     IN_PERCENT,
@@ -107,6 +111,9 @@ def progress_line(row: Mapping[str, Any]) -> str:
     score = Score.of(row)
     others = (Score.of(row, each) for each in COUNTED if not score or each is not score.metric)
     measured = "".join(f"{'held-out ' * each.held_out}{each.metric} {each}  " for each in (score, *others) if each)
+    for name, title in ((AP50, AP50), (holdout_name(AP50), f"held-out {AP50}")):
+        if name in row:
+            measured += f"{title} {row[name]:.4f}  "
     if AGREEMENT in row:
         measured += f"{AGREEMENT} {row[AGREEMENT]:.2f}  "
     traffic = f"up {format_size(row['bytes_up']):>8}  down {format_size(row['bytes_down']):>8}"
@@ -293,6 +300,8 @@ class Run:
     def class_metrics(self, x: Any = None, y: Any = None) -> dict[str, dict[str, float | None]]:
         """Return support, precision, recall, F1, IoU and AUC by class name. An undefined value is None.
 
+        An object detector has support, AP50, precision and recall for each trained class.
+
         Args:
             x, y: As in `evaluate`. By default, the result is the last round's: on the validation set if there is one,
                 and otherwise on the devices' held-out examples.
@@ -300,7 +309,7 @@ class Run:
         Raises:
             ConfigError: As `evaluate`, or there are no metrics per class.
         """
-        return self._classes(x, y).by_class(self.card.class_names)
+        return self._classes(x, y).by_class(self.card.scored_class_names)
 
     def confusion_matrix(self, x: Any = None, y: Any = None) -> NDArray[Any]:
         """Return the confusion matrix, of shape (classes, classes), with a row for each true class.
@@ -313,6 +322,8 @@ class Run:
         Raises:
             ConfigError: As `class_metrics`, or the model is multi-label or has more than 32 classes.
         """
+        if self.card.objects:
+            raise ConfigError("an object detector has no confusion matrix. Use class_metrics()")
         found = self._classes(x, y)
         if not found.matrix:
             raise ConfigError(
@@ -324,6 +335,10 @@ class Run:
         found = self.metrics.main if x is None else self._measure(x, y)
         if found is not None and found.per_class:
             return found
+        if self.card.objects:
+            raise ConfigError(
+                "an object detector has metrics per class only on a validation set. Pass labeled pictures"
+            )
         if Metric.RECALL not in countable(self.card.output):
             raise ConfigError(f"model {self.card.name} has no metrics per class. They need 1 to {MAX_COUNTED} classes")
         raise ConfigError("no predictions were counted. Pass examples and labels, or train with metrics=['recall']")

@@ -26,6 +26,7 @@ from numpy.typing import ArrayLike
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.boxes import SHOWN_SCORE
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.runtime import make_interpreter
@@ -100,6 +101,23 @@ class CurrentModel:
         """
         with self._guard:
             return self._refresh().anomaly(x, threshold, machine)
+
+    def detect(self, picture: ArrayLike, *, least_score: float = SHOWN_SCORE) -> Any:
+        """Return an object detector's detections, the best first, or a list of them for a batch.
+
+        Args:
+            picture: One picture or a batch, as for `predict`.
+            least_score: The score from which a detection counts.
+
+        Returns:
+            A structured array with the fields ``label`` (an index into `classes`), ``score`` and ``box``. A box is its
+            center x, center y, width and height, as shares of the picture.
+
+        Raises:
+            ConfigError: `predict` failed, or the model is not an object detector.
+        """
+        with self._guard:
+            return self._refresh().detect(picture, least_score)
 
     def latest(self) -> LoadedModel:
         """Return the latest released version, which later releases do not change. It is not thread-safe.

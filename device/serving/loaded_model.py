@@ -13,6 +13,8 @@ from numpy.typing import ArrayLike, NDArray
 from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model import detections
+from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.pixels import BYTES, Pixels, ask_for_range, picture_shape
 
 
@@ -61,9 +63,20 @@ class LoadedModel:
         found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
         return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
 
+    def detect(self, picture: ArrayLike, least_score: float) -> Any:
+        """Return the detections in one picture, or a list of them for a batch."""
+        if "objects" not in self.about:
+            raise ConfigError(f"detect() needs an object detector, but {self.about['name']} is not one. Use predict()")
+        objects, outputs = Objects(**self.about["objects"]), self.predict(picture)
+        if outputs.ndim == 2:
+            return detections.detect(outputs, objects, least_score)
+        return [detections.detect(each, objects, least_score) for each in outputs]
+
     def name_classes(self, outputs: Any) -> Any:
         """Return the name of the class for the outputs of one example, or a list of names for a batch."""
         about = self.about
+        if "objects" in about:
+            raise ConfigError(f"classify() needs a classifier, but {about['name']} is an object detector. Use detect()")
         if about["task"] != "classification":
             raise ConfigError(f"{about['name']} is a {about['task']} model and has no classes. Use predict()")
         scores = outputs[about["output"]] if isinstance(outputs, dict) else outputs

@@ -417,8 +417,8 @@ def describe(
         "version": model.version,
         "released": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "task": str(card.task),
-        "classes": card.classes,
-        "class_names": card.class_names,
+        "classes": card.objects.classes if card.objects else card.classes,
+        "class_names": card.objects.names if card.objects else card.class_names,
         "inputs": [
             {
                 "name": each.name,
@@ -434,6 +434,7 @@ def describe(
             for each in card.inputs
         ],
         **({"series": asdict(card.series)} if card.series else {}),
+        **({"objects": asdict(card.objects)} if card.objects else {}),
         "output": card.output.name,
         "output_shape": card.output.shape,
         "probabilities": card.output.probabilities,

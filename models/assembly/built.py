@@ -151,7 +151,13 @@ def describe_model(card: ModelCard, input_range: InputRange | None, class_names:
         if not inputs or is_fixed:
             raise ConfigError(f"the input range of model {card.name} cannot change. Omit it, or build the model again")
         card = replace(card, inputs=inputs)
-    if class_names:
+    if class_names and card.objects:
+        # A label file may have a further line for the background.
+        if not card.objects.names or tuple(class_names[-card.objects.classes :]) != card.objects.names:
+            raise ConfigError(
+                f"the class names of object detector {card.name} cannot change. Omit them, or build the model again"
+            )
+    elif class_names:
         check_names(card.name, class_names, card.classes)
         card = card.with_class_names(class_names)
         card.check_readable()

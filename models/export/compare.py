@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -11,11 +13,13 @@ from fleetfed.models.export.graph import interpreter_of
 from fleetfed.models.export.standardization import restore, standardize
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.ordinary import quantized, real_values
 from fleetfed.shared.model.scores import score_examples
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import AP50, Metric, Score
 
 _MOST_EXAMPLES: Final = 2000
 
@@ -27,9 +31,6 @@ class Comparison:
         path: typical examples, in any form that devices read.
         card: the trained model's card.
 
-    Attributes:
-        x: the examples that are used, as `Dataset.batch` gives them.
-
     Raises:
         ConfigError: the examples cannot be read, or do not fit the model.
     """
@@ -37,9 +38,31 @@ class Comparison:
     def __init__(self, path: Path, card: ModelCard) -> None:
         data = dataset.load(DataConfig(path=path), card)
         chosen = np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES]
-        self.x, self._y = data.batch(chosen)
+        self._data = data.take(chosen)
         self._card = card
         self._first: Array | None = None
+
+    @cached_property
+    def x(self) -> Array:
+        """The examples that are used, as `Dataset.batch` gives them."""
+        return self._data.batch(np.arange(len(self._data)))[0]
+
+    def measure(self, run: Callable[[Iterable[Array]], Iterable[Array]]) -> dict[str, float]:
+        """Return a model's scores by name, the main one first. ``run`` yields its outputs for each batch."""
+        data, objects = self._data, self._card.objects
+        if objects is None:
+            (outputs,) = run([self.x])
+            score = self.score_outputs(outputs)
+            return {score.metric: score.value}
+        # One picture's candidates take megabytes.
+        batches = (data.batch(np.array([at]))[0] for at in range(len(data)))
+        pictures: list[Matches] = []
+        for outputs, target in zip(run(batches), data.y, strict=True):
+            pictures += match(outputs, target[None], objects)
+        scores = measure_matches(pictures, objects).values
+        if AP50 not in scores:
+            raise ConfigError("cannot score the object detector: no label has a trained class. Add such pictures")
+        return scores
 
     def score(self, file: bytes, *, standardized: bool = False) -> Score:
         """Return the accuracy or the error of the main output.
@@ -59,7 +82,7 @@ class Comparison:
         card = self._card
         main = part_of(outputs, card.output.name)
         if card.task not in (Task.CUSTOM, Task.NONE):
-            mean = float(score_examples(card, outputs, self.x, self._y).mean())
+            mean = float(score_examples(card, outputs, self.x, self._data.y).mean())
             return Score(Metric.for_classes(card.classes), mean, in_percent=card.has_error_in_percent)
         self._first = main if self._first is None else self._first
         return Score(Metric.ERROR, float(np.abs(main - self._first).mean()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -62,12 +62,18 @@ class Original:
 
 def predict(file: bytes, card: ModelCard, x: Array) -> Array:
     """Return the outputs of an original or written-back file, as `Model.infer` returns those of the trainable one."""
+    (outputs,) = predict_batches(file, card, [x])
+    return outputs
+
+
+def predict_batches(file: bytes, card: ModelCard, batches: Iterable[Array]) -> Iterator[Array]:
+    """Yield the result of `predict` for each batch."""
     assert card.origin is not None
     origin = card.origin
     if not origin.is_runnable:
         file = _shortened(file, list(origin.inputs), list(origin.outputs))
     try:
-        return OrdinaryModel(file, card).infer(x)
+        yield from map(OrdinaryModel(file, card).infer, batches)
     except (ValueError, RuntimeError) as error:
         raise _rejected(error) from error
 

@@ -36,9 +36,10 @@ from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import ConfigError, RejectReason
+from fleetfed.shared.model.detection_scores import Matches, measure_matches
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
-from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.metric import Metric, holdout_name
 from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
@@ -83,8 +84,10 @@ class SimulatedRounds:
         self._warn(results)
         self._warn_of_units(results)
         reports: dict[str, Words] = {}
+        matches: dict[str, list[Matches]] = {}
         for result in results:
             reports.update(result.reports)
+            matches.update(result.matches)
         site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
         # The contributors of a replayed round have passed the norm check already.
         if self._checks_norms and only is None:
@@ -123,6 +126,9 @@ class SimulatedRounds:
             counted = {name: words for name, words in reports.items() if name in seconds}
             row |= self._step(signed, ring, results, self._sites(ring, counted))
             row["participants"] = tuple(sorted(seconds))
+            if objects := self.server.run.card.objects:
+                found = measure_matches([each for name in sorted(seconds) for each in matches.get(name, ())], objects)
+                row |= {holdout_name(name): value for name, value in found.values.items()}
         if self.scaffold:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
             row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)
@@ -229,6 +235,8 @@ class SimulatedRounds:
             seed=self.seed,
             trainer=self.trainer,
             single=self._checks_norms or self.combine is not None or signed.plan.robust is not Robust.NONE,
+            # Exact scores would escape a DP round's accounting.
+            matches=self.evaluator is None and signed.plan.privacy is None,
         )
         places: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
         for device in chosen:

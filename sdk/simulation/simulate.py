@@ -238,6 +238,8 @@ def simulate(
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
         if run.card.features:
             devices = [_with_cache(each, directory / f"features-{at}.db") for at, each in enumerate(devices)]
+        if run.card.objects and evaluator is not None:
+            evaluator.keep_features(directory / "features-validation.db")
         blobs = BlobStore(directory / "blobs")
         store = stack.enter_context(closing(CoordinatorStore("sqlite://", blobs)))
         if not isinstance(executor, Mapping):

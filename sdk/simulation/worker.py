@@ -43,8 +43,10 @@ from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import Numbers
+from fleetfed.shared.model.detection_scores import Matches, match
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.envelope import Digest
@@ -86,6 +88,7 @@ class RoundWork:
         seed: the ``run.seed`` of every device.
         trainer: makes trainers; None for TFLite.
         single: whether to return each update in addition to the sum.
+        matches: whether to return `TaskResult.matches`.
     """
 
     plan: Plan
@@ -95,6 +98,7 @@ class RoundWork:
     seed: int
     trainer: TrainerFactory | None
     single: bool
+    matches: bool = False
 
 
 @dataclass(slots=True)
@@ -112,6 +116,7 @@ class TaskResult:
         notes: a remark on the data of each device that has one.
         magnitudes: the `magnitudes` of each new device's data.
         classes: the number of each device's held-out examples, and their `class_shares`. No real device sends these.
+        matches: an object detector's matches on each device's held-out pictures. No real device sends these either.
     """
 
     words: bytes = b""
@@ -124,6 +129,7 @@ class TaskResult:
     notes: dict[str, str] = field(default_factory=dict)
     magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
     classes: dict[str, tuple[int, Numbers]] = field(default_factory=dict)
+    matches: dict[str, list[Matches]] = field(default_factory=dict)
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
@@ -195,7 +201,7 @@ class _Workspace:
             seed=seed_of(work.seed, work.plan.round, device.id),
             labels=device.labels,
         )
-        simulated = _SimulatedTrainer(trainer, device)
+        simulated = _SimulatedTrainer(trainer, device, objects=work.card.objects if work.matches else None)
         try:
             update = make_update(simulated, job, lambda: False)
         finally:
@@ -205,6 +211,8 @@ class _Workspace:
                 result.magnitudes[device.id] = magnitudes(work.card, parts[0]) if parts else ()
         if classes := simulated.holdout_classes(work.card):
             result.classes[device.id] = classes
+        if simulated.matches:
+            result.matches[device.id] = simulated.matches
         return update, simulated.variate
 
     @cached_property
@@ -220,11 +228,16 @@ class _Workspace:
 
 @dataclass(slots=True)
 class _SimulatedTrainer:
-    """Runs a trainer at the device's pace on a virtual clock, and with the device's correction."""
+    """Runs a trainer at the device's pace on a virtual clock, and with the device's correction.
+
+    With ``objects``, it also matches the detections of the round's first model on the held-out pictures.
+    """
 
     trainer: Trainer
     device: SimulatedDevice
     variate: Floats | None = None
+    objects: Objects | None = None
+    matches: list[Matches] = field(default_factory=list)
 
     def prepare(self, card: ModelCard) -> str:
         return self.trainer.prepare(card)
@@ -256,4 +269,7 @@ class _SimulatedTrainer:
         )
         trained = self.trainer.train(task)
         self.variate = own_variate(task, trained)
+        if self.objects:
+            for outputs, _, targets in self.predict_holdout(task):
+                self.matches += match(outputs, targets, self.objects)
         return trained

@@ -428,6 +428,11 @@ class ModelCard:
         return self.output.objects
 
     @property
+    def scored_class_names(self) -> tuple[str, ...]:
+        """The names for metrics per class. An object detector has those metrics only for its trained classes."""
+        return tuple(map(self.objects.name_of, self.objects.trained)) if self.objects else self.class_names
+
+    @property
     def autoencoder(self) -> bool:
         """Whether the main output learns the input from data without targets."""
         return self.output.autoencodes or self.task is Task.RECONSTRUCTION

@@ -90,6 +90,11 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     """
     known = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
     for metric in metrics:
+        if metric not in known and card.objects:
+            raise ConfigError(
+                f"model {card.name} is an object detector, whose devices report only the loss. Omit the metric "
+                f"{metric}. A validation set and a simulation always give AP50, precision and recall"
+            )
         if metric not in known:
             classes = f", {card.classes} classes" if card.classes else ""
             raise ConfigError(

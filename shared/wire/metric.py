@@ -20,6 +20,8 @@ MONITOR: Final = "monitor"
 """The key under which a row of the history names the metric that decides. Rounds with the default metrics omit it."""
 AGREEMENT: Final = "agreement"
 """Name of the share of held-out rehearsal examples on which a version gives the original file's answer."""
+AP50: Final = "ap50"
+"""Name of an object detector's average precision. It is not a `Metric`, because it decides nothing."""
 CHANCE: Final = "chance"
 """Name of the accuracy of guessing. Only a published version whose trained head must beat it has this number."""
 IN_PERCENT: Final = "error_in_percent"
@@ -65,7 +67,7 @@ class Metric(StrEnum):
     @property
     def of_holdout(self) -> str:
         """Its name where devices measured it on their held-out examples."""
-        return f"{_HOLDOUT}{self}"
+        return holdout_name(self)
 
     @property
     def of_baseline(self) -> str:
@@ -82,6 +84,8 @@ PER_CLASS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metr
 """The metrics that each class has."""
 COUNTED: Final = (*PER_CLASS, Metric.PERPLEXITY)
 """The metrics that no model file computes. They follow from counts of predictions."""
+DETECTION_SCORES: Final = (AP50, Metric.PRECISION.value, Metric.RECALL.value)
+"""What an object detector has in addition to its loss. No real device reports these."""
 BASELINE_WARNINGS: Final = {
     Metric.ACCURACY: (
         "the model does not beat the trivial baseline (always answering the most frequent class). Train for more "
@@ -205,6 +209,18 @@ class Best:
     def is_final(self, patience: int) -> bool:
         """Return whether a run stops early, after ``patience`` scores that were no better; 0 never stops."""
         return 0 < patience <= self.stale
+
+
+def holdout_name(name: str) -> str:
+    """Return the name of a number that was measured on the devices' held-out examples."""
+    return f"{_HOLDOUT}{name}"
+
+
+def describe_detection_scores(metrics: Mapping[str, object]) -> str:
+    """Return an object detector's scores among named numbers as text, or an empty string if there is no `AP50`."""
+    if AP50 not in metrics:
+        return ""
+    return ", ".join(f"{name} {metrics[name]:.4f}" for name in DETECTION_SCORES if name in metrics)
 
 
 def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:

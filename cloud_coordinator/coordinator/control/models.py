@@ -137,7 +137,7 @@ class ModelCommands:
             **vars(report.version_row(record)),
             parameters=card.parameters,
             input_shape=tuple(card.input_shape),
-            classes=card.classes,
+            classes=card.objects.classes if card.objects else card.classes,
             tensors=len(card.tensors),
             file=None if record.file is None else str(self.blobs.path(record.file)),
             round_seconds=seconds,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -22,10 +24,13 @@ from fleetfed.shared.aggregate.baseline import (
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.feature_store import FeatureStore
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
+from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.model.runtime import load_torch_module
@@ -77,21 +82,33 @@ class Evaluator:
             x, y = (data := self._load(card)).batch(np.arange(len(data)))
             with Model(file, card) as model:
                 return {card.metric: float(score_examples(card, model.infer(x), x, y).mean())} | _baseline(card, data)
-        if self._model is None or self._card != card:
-            self._data = self._load(card)
-            self._model = Model(file, card, module=self._module)
-            self._card, self._batches = card, FeatureCache().batches(self._data, card)
-            self._baseline = _baseline(card, self._data)
-        self._model.set_weights(read_weights(file, card.table))
-        # The features of all examples may not fit into the memory together.
-        model, data = self._model, self._data
-        chunks = np.split(np.arange(len(data)), range(card.batch, len(data), card.batch))
-        result = Evaluation.total(model.evaluate(*self._batches(model, data, at), w=data.weights(at)) for at in chunks)
+        model = self._open(file, card)
+        result = Evaluation.total(model.evaluate(x, y, w=w) for x, y, w in self._chunks(model))
         return {
             card.metric.value: result.score_sum / result.examples,
             **self._baseline,
             "loss": result.loss_sum / result.examples,
         }
+
+    def keep_features(self, file: Path) -> None:
+        """Cache the features of the model that was evaluated last in a file, which has more room than the memory."""
+        if self._card is not None:
+            self._batches = FeatureCache(FeatureStore(file, self._config)).batches(self._data, self._card)
+
+    def measure_objects(self, file: bytes, card: ModelCard) -> Measurement:
+        """Return an object detector's loss and scores. Its base runs once for both, even if no cache has room.
+
+        Raises:
+            ConfigError: As `evaluate`.
+        """
+        assert card.objects is not None
+        model, loss = self._open(file, card), 0.0
+        pictures: list[Matches] = []
+        for x, y, w in self._chunks(model):
+            loss += model.evaluate(x, y, w=w).loss_sum
+            pictures += match(model.infer(x, chunk=1), y, card.objects)
+        found = measure_matches(pictures, card.objects)
+        return replace(found, values={Metric.LOSS.value: loss / len(pictures)} | found.values)
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
         """Count a classifier's predictions for all of its metrics; None for other models and for outputs like NaN.
@@ -129,6 +146,23 @@ class Evaluator:
         y = self._data.y
         return float(np.unique(y, return_counts=True)[1].max(initial=0)) / max(y.size, 1)
 
+    def _open(self, file: bytes, card: ModelCard) -> Model:
+        """Return the interpreter with a file's weights."""
+        if self._model is None or self._card != card:
+            self._data = self._load(card)
+            self._model = Model(file, card, module=self._module)
+            self._card, self._batches = card, FeatureCache().batches(self._data, card)
+            self._baseline = _baseline(card, self._data)
+        self._model.set_weights(read_weights(file, card.table))
+        return self._model
+
+    def _chunks(self, model: Model) -> Iterator[tuple[Array, Array, Array | None]]:
+        """Yield examples, targets and weights. The features of all examples may not fit into the memory together."""
+        data, size = self._data, model.card.batch
+        for at in np.split(np.arange(len(data)), range(size, len(data), size)):
+            x, y = self._batches(model, data, at)
+            yield x, y, data.weights(at)
+
     def _load(self, card: ModelCard | None) -> Dataset:
         if isinstance(self._arrays, Dataset):
             return self._arrays
@@ -156,9 +190,13 @@ AnyEvaluator = Evaluator | CustomEvaluator
 def validate(evaluator: AnyEvaluator, file: bytes, card: ModelCard, *, count: bool = True) -> Measurement:
     """Return a model file's metrics on the validation set. Without ``count``, these are only its own and its loss.
 
+    An object detector always gets all its scores.
+
     Raises:
         ConfigError: As `Evaluator.evaluate`.
     """
+    if card.objects and card.measurable and isinstance(evaluator, Evaluator):
+        return evaluator.measure_objects(file, card)
     own = {str(name): value for name, value in evaluator.evaluate(file, card).items()}
     counts = evaluator.count(file, card) if count and isinstance(evaluator, Evaluator) else None
     counted = Measurement() if counts is None else measure(counts)

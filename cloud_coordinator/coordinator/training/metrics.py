@@ -121,7 +121,7 @@ class RunMetrics:
                 measured[site] = measurement
         class_names: tuple[str, ...] = ()
         if holdout.per_class or (validation and validation.per_class):
-            class_names = tuple(name[:_NAME] for name in self.card.class_names)
+            class_names = tuple(name[:_NAME] for name in self.card.scored_class_names)
         return MetricReport(
             class_names=class_names,
             validation=validation,

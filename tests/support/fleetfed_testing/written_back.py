@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -13,28 +14,47 @@ from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.probe import probe
 from fleetfed.shared.model.write_back import write_back
 
+if TYPE_CHECKING:
+    from fleetfed.models.assembly.built import BuiltModel
+
 
 def leave(directory: Path) -> None:
-    """Save the int8 digit classifier with other weights, and what this machine makes of it."""
-    from fleetfed_testing.deployed import DIGITS_INT8, changed, digits, imported
+    """Save the int8 digit classifier and an SSD with other weights, and what this machine makes of them."""
+    from fleetfed_testing import object_detectors
+    from fleetfed_testing.deployed import DIGITS_INT8, digits, imported
 
     x, y = digits(0, 64)
-    built = imported(DIGITS_INT8.read_bytes(), examples=x, rehearse=True)
+    _save(imported(DIGITS_INT8.read_bytes(), examples=x, rehearse=True), directory)
+    np.savez(directory / "digits.npz", x=x, y=y)
+    ssd, pictures = _save(object_detectors.model("ssd"), directory / "ssd"), object_detectors.squares(4)[0] / 255
+    np.savez(directory / "squares.npz", x=pictures, candidates=ssd.infer(pictures))
+
+
+def _save(built: BuiltModel, directory: Path) -> OrdinaryModel:
+    from fleetfed_testing.deployed import changed
+
     factors = np.random.default_rng(0).uniform(0.9, 1.2, built.card.parameters).astype(np.float32)
     trained = replace(built, data=changed(built, lambda weights: weights * factors))
     trained.save(directory)
-    (directory / "expected.tflite").write_bytes(write_back(trained.data, built.card).data)
-    np.savez(directory / "digits.npz", x=x, y=y)
+    written = write_back(trained.data, built.card).data
+    (directory / "expected.tflite").write_bytes(written)
+    return OrdinaryModel(written, built.card)
 
 
 def check(directory: Path) -> None:
-    """Assert that the saved model trains, gives the same bytes here, and classifies its digits."""
+    """Assert that the saved models train, give the same bytes here, and answer as expected."""
+    with np.load(directory / "digits.npz") as data:
+        assert np.mean(_repeat(directory).infer(data["x"]).argmax(1) == data["y"]) > 0.95
+    with np.load(directory / "squares.npz") as data:
+        np.testing.assert_allclose(_repeat(directory / "ssd").infer(data["x"]), data["candidates"], atol=1e-4)
+
+
+def _repeat(directory: Path) -> OrdinaryModel:
     card = ModelCard.decode((directory / "model.card").read_bytes())
     probe(directory / "model.tflite", card)
     written = write_back((directory / "model.tflite").read_bytes(), card).data
     assert written == (directory / "expected.tflite").read_bytes()
-    with np.load(directory / "digits.npz") as data:
-        assert np.mean(OrdinaryModel(written, card).infer(data["x"]).argmax(1) == data["y"]) > 0.95
+    return OrdinaryModel(written, card)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,88 @@
+"""Match an object detector's detections with labels, and compute AP50, precision and recall. Pure.
+
+AP50 is COCO's average precision at an intersection over union of 0.5. Only the trained classes count, because the
+objects of the others may lack labels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.boxes import SHOWN_SCORE, Objects
+from fleetfed.shared.model.detections import SAME_OBJECT, detect, labeled, overlaps
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.wire.metric import AP50, DETECTION_SCORES, Metric
+
+_MATCH: Final = np.dtype([("label", "i4"), ("score", "f4"), ("is_right", "?")])
+_RECALLS: Final = np.linspace(0, 1, 101)
+
+
+class Matches(NamedTuple):
+    """What the scores need of one picture. It takes about a kilobyte, where its candidates take megabytes.
+
+    Attributes:
+        detections: the ``label``, ``score`` and ``is_right`` of each detection.
+        labels: the class of each labeled box.
+    """
+
+    detections: Array
+    labels: Array
+
+
+def match(outputs: Array, targets: Array, objects: Objects) -> list[Matches]:
+    """Return the matches of each picture of a batch."""
+    return [_match(detect(each, objects), labeled(target)) for each, target in zip(outputs, targets, strict=True)]
+
+
+def _match(found: Array, labels: Array) -> Matches:
+    """Give each detection, the best first, the free label of its class that it overlaps most."""
+    detections = np.zeros(len(found), _MATCH)
+    detections["label"], detections["score"] = found["label"], found["score"]
+    quality = overlaps(found["box"], labels[:, 1:]) * (found["label"][:, None] == labels[:, 0])
+    for at, row in enumerate(quality):
+        if row.max(initial=0) >= SAME_OBJECT:
+            detections["is_right"][at] = True
+            quality[:, row.argmax()] = 0
+    return Matches(detections, labels[:, 0].astype(np.int32))
+
+
+def measure_matches(pictures: Sequence[Matches], objects: Objects) -> Measurement:
+    """Return the scores of each trained class, and their unweighted means over the classes that have them.
+
+    Precision and recall count the detections from `SHOWN_SCORE` on. A class without labels has no AP50 and no recall.
+    """
+    if not pictures:
+        return Measurement()
+    found = np.concatenate([each.detections for each in pictures])
+    found = found[np.argsort(-found["score"], kind="stable")]
+    counts = np.bincount(np.concatenate([each.labels for each in pictures]), minlength=objects.classes)
+    rows = [_score_class(found[found["label"] == each], int(counts[each])) for each in objects.trained]
+    values = {}
+    for name in DETECTION_SCORES:
+        if known := [row[name] for row in rows if name in row]:
+            values[name] = float(np.mean(known))
+    per_class = {name: tuple(row.get(name) for row in rows) for name in ("support", *DETECTION_SCORES)}
+    return Measurement(values=values, per_class=per_class)
+
+
+def _score_class(found: Array, labels: int) -> dict[str, float]:
+    shown = found["is_right"][found["score"] >= SHOWN_SCORE]
+    scores = {"support": float(labels)}
+    if labels or len(shown):
+        scores[Metric.PRECISION] = float(shown.sum() / max(len(shown), 1))
+    if labels:
+        scores[Metric.RECALL] = float(shown.sum() / labels)
+        scores[AP50] = _average_precision(found["is_right"], labels)
+    return scores
+
+
+def _average_precision(is_right: Array, labels: int) -> float:
+    """Return the mean, over 101 recalls, of the best precision with at least that recall."""
+    right = np.cumsum(is_right)
+    precisions = np.append(right / np.arange(1, len(right) + 1), 0.0)
+    best = np.maximum.accumulate(precisions[::-1])[::-1]
+    return float(best[np.searchsorted(right / labels, _RECALLS)].mean())

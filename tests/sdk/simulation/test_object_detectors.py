@@ -1,0 +1,77 @@
+"""Covers the scores of an object detector in a simulation, and the memory that they take."""
+
+import tracemalloc
+from unittest import mock
+
+import pytest
+from fleetfed_testing.object_detectors import FAMILIES, model, squares
+
+import fleetfed
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
+from fleetfed.sdk.run import Run
+from fleetfed.shared.data import dataset, features
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.interpreter import Model
+
+TEST = squares(30, seed=9)
+
+
+def simulated(family: str = "ssd", rounds: int = 3, **options) -> Run:
+    start = Run(model=model(family).data, card=model(family).card)
+    return fleetfed.simulate(start, [squares(40, seed) for seed in range(2)], rounds, workers=1, epochs=4, **options)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, capsys) -> None:
+    run = simulated(family, validation=TEST)
+    scores = run.evaluate(*TEST)
+    assert scores == pytest.approx({name: run.history[-1][name] for name in ("loss", "ap50", "precision", "recall")})
+    assert scores["ap50"] > 0.8
+    assert f"ap50 {scores['ap50']:.4f}" in capsys.readouterr().out
+    assert list(run.class_metrics()) == list(run.metrics.class_names) == ["red", "blue"]
+    assert ", loss " in repr(run)
+
+
+def test_held_out_pictures_are_scored_without_running_the_base_again() -> None:
+    with mock.patch.object(Model, "features", autospec=True, side_effect=Model.features) as base:
+        first, _, last = simulated().history
+    assert sum(len(call.args[1]) for call in base.call_args_list) == 80
+    assert all(last[f"holdout_{name}"] > first[f"holdout_{name}"] for name in ("ap50", "precision", "recall"))
+
+
+def test_comparison_of_an_object_detector_has_ap50_in_each_row() -> None:
+    comparison = simulated(rounds=1).compare(progress=False)
+    assert all("ap50" in row.metrics for row in comparison.rows.values())
+    assert "ap50" in str(comparison)
+
+
+def test_metric_that_devices_would_count_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="report only the loss"):
+        simulated(monitor="recall")
+
+
+def test_features_that_outgrow_their_cache_give_the_same_run() -> None:
+    cached = simulated(rounds=1, validation=TEST)
+    with mock.patch("fleetfed.shared.data.feature_store.FeatureStore.room", return_value=0):
+        uncached = simulated(rounds=1, validation=TEST)
+    assert (uncached.sha256, uncached.metrics) == (cached.sha256, cached.metrics)
+
+
+def test_memory_of_a_validation_does_not_grow_by_the_features_that_outgrow_their_cache(monkeypatch) -> None:
+    monkeypatch.setattr(features, "_MOST_IN_MEMORY", 20_000)
+    monkeypatch.setattr(features, "_MOST_READ", 0)
+    built = model()
+
+    def peak(pictures: int) -> int:
+        evaluator = Evaluator(DataConfig(), arrays=dataset.load(DataConfig(), built.card, arrays=squares(pictures)))
+        tracemalloc.start()
+        try:
+            validate(evaluator, built.data, built.card)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert built.card.features is not None
+    few, many = peak(64), peak(320)
+    assert (many - few) / 256 < 4 * built.card.features.size / 2
