@@ -94,6 +94,7 @@ nav:
       - Train:
           - how-to/models.md
           - how-to/tflite.md
+          - how-to/object-detectors.md
           - how-to/convert.md
           - how-to/backtest.md
           - how-to/sensors.md

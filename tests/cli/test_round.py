@@ -45,6 +45,11 @@ def full_status(state: str, history: list[dict[str, Any]]) -> RoundStatus:
     return reply(RoundStatus, state=state, history=[reply_table(RoundRow, **row) for row in history])
 
 
+def test_status_line_of_an_object_detector_has_its_loss_and_its_scores() -> None:
+    now = replace(MADE, metrics={"loss": 0.5, "ap50": 0.4, "precision": 0.75, "recall": 0.25})
+    assert round.status_line(status(now)).endswith(", loss 0.5, ap50 0.4000, precision 0.7500, recall 0.2500")
+
+
 def test_status_line_of_a_finished_round_shows_its_contributors() -> None:
     assert round.status_line(status(MADE)) == "finished: round 7, version 8, 2 of 2 devices, accuracy 0.9412 (held-out)"
 

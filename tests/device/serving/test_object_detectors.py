@@ -14,6 +14,8 @@ from fleetfed.shared.model.runtime import make_interpreter
 from tests.device.serving.test_release import ReleaseHarness
 from tests.device.serving.test_written_back import released
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained")
+
 BLUE_CORNER = np.full((32, 32, 3), 20, np.uint8)
 BLUE_CORNER[:8, 24:, 2] = 255
 

@@ -14,6 +14,8 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained")
+
 TEST = squares(30, seed=9)
 
 

@@ -1,0 +1,43 @@
+"""What a reader of the guide to object detectors starts with, and the cameras' application."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from fleetfed.shared.model.detections import overlaps
+from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed_testing.box_exports import write_export
+from fleetfed_testing.object_detectors import squares, ssd
+
+GUIDE = "how-to/object-detectors.md"
+_NAMES = "person\ncar\ndog\n"
+
+
+def write_files(home: Path, pictures: int = 100) -> None:
+    """Write the guide's files. Red squares are people, and green ones are cars."""
+    (home / "samples").mkdir(parents=True)
+    (home / "detect.tflite").write_bytes(ssd())
+    (home / "labels.txt").write_text(_NAMES)
+    for seed, name in enumerate(["test", *(f"cameras/camera-{number}" for number in range(1, 6))]):
+        (write_export(home / name, *squares(pictures, seed)) / "classes.txt").write_text(_NAMES)
+    # The original finds nothing, so a square in a sample would be rehearsed as background.
+    for at, picture in enumerate(squares(16)[0] % 40):
+        Image.fromarray(picture).save(home / f"samples/{at}.png")
+
+
+def share_found(file: Path) -> float:
+    """Return the share of unseen people and cars that an SSD finds in a plain runtime."""
+    runtime, found = make_interpreter(model_content=file.read_bytes()), []
+    runtime.allocate_tensors()
+    for picture, target in zip(*squares(50, seed=99), strict=True):
+        runtime.set_tensor(runtime.get_input_details()[0]["index"], picture[None] / np.float32(255))
+        runtime.invoke()
+        corners, labels, scores, _ = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        low, high = corners[:, [1, 0]], corners[:, [3, 2]]
+        wanted = target[(target[:, 3] > 0) & (target[:, 0] < 2)]
+        is_near = overlaps(wanted[:, 1:], np.hstack([(low + high) / 2, high - low])) > 0.5
+        found.append((is_near & (wanted[:, :1] == labels) & (scores > 0.5)).any(axis=1))
+    return float(np.concatenate(found).mean())
