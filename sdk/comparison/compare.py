@@ -181,7 +181,7 @@ class _Trials:
 
     def _measure(self, weights: Floats) -> Result:
         found = self._scorer(weights)
-        recall = {name: row["recall"] for name, row in found.by_class(self._card.class_names).items()}
+        recall = {name: row["recall"] for name, row in found.by_class(self._card.scored_class_names).items()}
         return Result(metrics=found.values, recall={name: each for name, each in recall.items() if each is not None})
 
     def _final(self, versions: Sequence[Result], *, examples: int, traffic: int = 0) -> Result:

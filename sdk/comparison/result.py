@@ -10,7 +10,7 @@ from typing import Any, Final
 from fleetfed.sdk import plots
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import PER_CLASS, Metric
+from fleetfed.shared.wire.metric import AP50, PER_CLASS, Metric
 
 _FRACTIONS: Final = (Metric.ACCURACY, *PER_CLASS)
 _MOST_CLASSES: Final = 10
@@ -135,7 +135,7 @@ class Comparison:
     def _cells(self, row: Result) -> dict[str, str]:
         worst = row.worst_class
         return {
-            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, "error", "loss")},
+            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, AP50, "error", "loss")},
             "worst class": printable(worst or ""),
             "its recall": "" if worst is None else f"{row.recall[worst]:.3f}",
             "examples trained": f"{row.examples:,}" if row.examples else "",

@@ -29,7 +29,9 @@ def pictures(tmp_path) -> None:
 def trained_device(directory, family: str) -> ReleaseHarness:
     built, device = model(family), ReleaseHarness(directory)
     data = [squares(40, seed) for seed in (1, 2)]
-    run = fleetfed.simulate(Run(model=built.data, card=built.card), data, 3, epochs=5, workers=1, progress=False)
+    run = fleetfed.simulate(
+        Run(model=built.data, card=built.card), data, 4, learning_rate=0.05, workers=1, progress=False
+    )
     device.offer(1, built.data, built.card)
     assert device.offer(2, run.model, built.card).version == 2
     return device

@@ -21,7 +21,9 @@ TEST = squares(30, seed=9)
 
 def simulated(family: str = "ssd", rounds: int = 3, **options) -> Run:
     start = Run(model=model(family).data, card=model(family).card)
-    return fleetfed.simulate(start, [squares(40, seed) for seed in range(2)], rounds, workers=1, epochs=4, **options)
+    return fleetfed.simulate(
+        start, [squares(40, seed) for seed in range(2)], rounds, workers=1, learning_rate=0.05, **options
+    )
 
 
 @pytest.mark.parametrize("family", FAMILIES)

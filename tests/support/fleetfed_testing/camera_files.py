@@ -16,7 +16,7 @@ GUIDE = "how-to/object-detectors.md"
 _NAMES = "person\ncar\ndog\n"
 
 
-def write_files(home: Path, pictures: int = 100) -> None:
+def write_files(home: Path, pictures: int = 150) -> None:
     """Write the guide's files. Red squares are people, and green ones are cars."""
     (home / "samples").mkdir(parents=True)
     (home / "detect.tflite").write_bytes(ssd())
