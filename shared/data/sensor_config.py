@@ -100,7 +100,8 @@ class SensorConfig:
         results: The beginning of this device's topics for results, labels and status. Defaults to ``fleetfed/`` and
             the device's ID.
         keep_days: The number of days for which readings from topics are stored, including labeled faults. If omitted,
-            labeled faults do not expire, and other readings are stored for 28 days.
+            readings expire after 28 days, except for labeled faults, some readings before each, and one stretch that
+            is labeled normal.
     """
 
     broker: SensorBroker | None = None

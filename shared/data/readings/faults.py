@@ -24,36 +24,42 @@ _NORMAL_PERIODS: Final = 2000
 
 
 def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
-    """Return each `SPAN` that does not expire. Spans may overlap. For one without a fault, the onset is its start."""
+    """Return each `SPAN` that does not expire. Spans may overlap. Without a fault, the onset only ranks a span."""
     faults = fault_spans(stretches, period)
     # The time right before a label may be faulty already, and rarely has all of a machine's states.
     stride = STATISTICS_SECONDS / _SAMPLES
     starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _SAMPLES))
-    others = [(each, each, each + min(_SAMPLE_PERIODS * period, stride)) for each in starts.tolist()]
+    # A sample counts as far from any onset, so a full store drops it before it shortens a brief fault.
+    far = min(_LONGEST_LEAD * period, stride / 3)
+    others = [(each, each - far, each + min(_SAMPLE_PERIODS * period, stride)) for each in starts.tolist()]
     # If every normal label expired, the fleet would train on nothing but faults.
-    if normal := [each for each in stretches if each.is_normal]:
+    if normal := list(zip(*_labeled_times(stretches, is_normal=True), strict=True)):
         enough = min(_NORMAL_PERIODS * period, STATISTICS_SECONDS)
-        best = max(normal, key=lambda each: (min(each.before - each.since, enough), each.before))
-        since = max(best.since, best.before - enough)
-        others.append((since, since, best.before))
+        length, before = max((min(before - since, enough), before) for since, before in normal)
+        others.append((before - length, before - length, before))
     return np.concatenate([faults, np.array(others, SPAN)])
 
 
 def fault_spans(stretches: Sequence[Stretch], period: float) -> Array:
     """Return a `SPAN` for each fault that no later label overrides. An alarm is not a fault."""
-    labels = [each for each in stretches if each.label != ALARM]
-    edges = np.unique([(each.since, each.before) for each in labels])
-    is_fault = np.zeros(len(edges), np.int8)
-    for label in labels:
-        first, end = np.searchsorted(edges, (label.since, label.before))
-        is_fault[first:end] = not label.is_normal
-    steps = np.diff(is_fault, prepend=0)
-    spans = np.empty(np.count_nonzero(steps > 0), SPAN)
-    spans["onset"] = edges[steps > 0]
-    spans["before"] = edges[steps < 0]
+    onsets, ends = _labeled_times(stretches, is_normal=False)
+    spans = np.empty(len(onsets), SPAN)
+    spans["onset"], spans["before"] = onsets, ends
     lead = np.clip(spans["before"] - spans["onset"], _SHORTEST_LEAD * period, _LONGEST_LEAD * period)
     spans["since"] = spans["onset"] - np.minimum(lead, STATISTICS_SECONDS)
     return spans
+
+
+def _labeled_times(stretches: Sequence[Stretch], *, is_normal: bool) -> tuple[Array, Array]:
+    """Return the starts and the ends of the times whose latest label is normal, or is a fault."""
+    labels = [each for each in stretches if each.label != ALARM]
+    edges = np.unique([(each.since, each.before) for each in labels])
+    matches = np.zeros(len(edges), np.int8)
+    for label in labels:
+        first, end = np.searchsorted(edges, (label.since, label.before))
+        matches[first:end] = label.is_normal == is_normal
+    steps = np.diff(matches, prepend=0)
+    return edges[steps > 0], edges[steps < 0]
 
 
 def is_kept(times: Array, spans: Array) -> Array:

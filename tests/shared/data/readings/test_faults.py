@@ -136,3 +136,8 @@ def test_a_sample_of_four_weeks_before_a_fault_is_kept_and_nothing_earlier(perio
     spans, weeks = kept_spans([Stretch(START, START + 1, "valve")], period), 28 * 86_400
     assert is_kept(START - np.arange(1, weeks, 10), spans).mean() == pytest.approx(share, abs=0.001)
     assert spans["since"].min() >= START - weeks
+
+
+def test_the_kept_normal_stretch_is_one_that_no_fault_overrides() -> None:
+    labels = [Stretch(0, 5000, "normal"), Stretch(20_000, 25_000, "normal"), Stretch(20_000, 25_000, "worn")]
+    assert is_kept(np.array([2999, 3000, 4999]), kept_spans(labels, 1)).tolist() == [False, True, True]
