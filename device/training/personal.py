@@ -58,7 +58,7 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
         # A .safetensors file has its tensors in alphabetical order, so its last layer is unknown.
         raise ConfigError(f'set personal.tensors to the layers of {card.name} to tune, such as ["head.*"]')
     if card.objects and not config.tensors:
-        # Each branch has a last layer, and only those are trainable.
+        # Only the last layers of each branch are trainable.
         return names
     patterns = config.tensors or (f"{names[-1].rpartition('/')[0]}/*",)
     # A large kernel is stored in parts, such as "hidden/kernel[0:128]".

@@ -85,8 +85,12 @@ class Description:
 
     def object_names(self, classes: int) -> tuple[str, ...]:
         """Return an object detector's class names, if any. Raise `ConfigError` if the given ones do not fit."""
-        names = tuple(self._options.class_names) or self._packed_names(-1, classes) or self._nearby_names(classes)
+        names, earlier_notes = tuple(self._options.class_names), len(self.notes)
         # TensorFlow's label maps begin with the background.
+        for count in (classes + 1, classes):
+            if not names:
+                del self.notes[earlier_notes:]
+                names = self._packed_names(-1, count) or self._nearby_names(count)
         if len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background"):
             names = names[1:]
         check_names(self._options.name, names, classes)

@@ -107,7 +107,8 @@ def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
     intake.skip(odd, seen - main.seen)
     content = main.content().newest(intake)
     intake.owns_arrays = True
-    intake.judge(main.seen, final=intake.is_full)
+    # Only the example store has named boxes. An application may record a class before the model has it.
+    intake.judge(main.seen, final=intake.is_full, excused=targets.of_new_classes if targets.objects else 0)
     return content
 
 

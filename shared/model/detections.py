@@ -64,7 +64,7 @@ def detect(candidates: Array, objects: Objects, least_score: float = 0.0) -> Arr
     found = found[np.argsort(-found["score"], kind="stable")]
     kept: list[Array] = []
     while len(found) and len(kept) < objects.most_detections:
-        best, found = found[0], found[1:]
+        best, found = found[0].copy(), found[1:]
         kept.append(best)
         is_suppressed = overlaps(best["box"][None], found["box"])[0] > objects.most_overlap
         if not objects.suppresses_across_classes:

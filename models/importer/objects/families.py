@@ -87,7 +87,7 @@ class Yolo:
     def settle(self, run: Mapping[int, Array]) -> None:
         """Find out whether boxes are in pixels. Raise `ConfigError` if they are corners."""
         centers, sizes = np.split(run[self.boxes][0, :4], 2)
-        if (sizes >= centers).all():
+        if np.mean(sizes >= centers) > 0.95:
             raise ConfigError("its boxes are corners, but YOLOv8 has a center and a size. Export it with that layout")
         if np.median(centers) > 2:
             self.scales = (float(self._width), float(self._height)) * 2

@@ -6,9 +6,10 @@ stretches it, so the box's numbers stay as they are. Label files are small, and 
 
 from __future__ import annotations
 
-import math
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 from fleetfed.shared.data import media
 from fleetfed.shared.data.boxes import rows
@@ -21,6 +22,9 @@ from fleetfed.shared.data.text_table import read_lines
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MOST_CLASSES
+
+_MOST_LINES: Final = 10_000
+"""Far more than a picture may have, so a longer file is rejected anyway."""
 
 
 def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Content:
@@ -45,7 +49,6 @@ class _Labels:
         self._directory = directory
         self._layout = layout
         self._targets = targets
-        self._polygons = 0
         self._unnamed: set[int] = set()
         parents = {layout.record(picture)[-1][0].parent for picture in layout.labeled}
         self._names = {parent: self._find_names(parent) for parent in sorted(parents)}
@@ -56,7 +59,12 @@ class _Labels:
         nearby = [
             path for path in paths if parent.is_relative_to(path.parent) or path.parent == parent.parent / "images"
         ]
-        names = read_names(self._directory / path for path in nearby) or read_names(files_above(self._directory))
+        # One split's list also applies to the others, which would otherwise get the model's numbers.
+        names = (
+            read_names(self._directory / path for path in nearby)
+            or read_names(self._directory / path for path in paths)
+            or read_names(files_above(self._directory))
+        )
         if names and self._targets.card and not self._targets.names:
             raise DataError(
                 DataProblem.UNFIT,
@@ -71,7 +79,7 @@ class _Labels:
         path = self._directory / file
         found = []
         with text_of(path) as text:
-            for number, line in read_lines(text):
+            for number, line in itertools.islice(read_lines(text), _MOST_LINES):
                 try:
                     found.append(self._parse(line, self._names[file.parent]))
                 except ValueError as error:
@@ -86,13 +94,11 @@ class _Labels:
             row = [float(word) for word in line.split()]
         except ValueError:
             row = []
-        if len(row) > 5 and len(row) % 2 and all(map(math.isfinite, row)):
-            row = [row[0], *_enclose(row[1::2], row[2::2])]
-            self._polygons += 1
         if len(row) != 5:
-            remedy = (
-                "Export without confidences, track ids or angles" if len(row) == 6 else "Correct or remove the line"
-            )
+            # The number of columns does not tell a polygon from keypoints, or from a box with a track id.
+            remedy = "Export without confidences, track ids, angles, keypoints or polygons"
+            if len(row) < 5:
+                remedy = "Correct or remove the line"
             raise ValueError(f"expected 5 numbers ({rows.FORM}), found {line.strip()[:60]!r}. {remedy}")
         objects = self._targets.objects
         rows.check_row(row, objects.classes if objects and not names else MOST_CLASSES)
@@ -111,13 +117,7 @@ class _Labels:
 
     def notes(self) -> Iterator[str]:
         """Yield how the labels that were read have been interpreted."""
-        if self._polygons:
-            yield f"read {self._polygons} lines as polygons, and used the boxes around them"
         objects = self._targets.objects
         if self._unnamed and objects and objects.names:
             meaning = ", ".join(f"{each} is {objects.name_of(each)!r}" for each in sorted(self._unnamed)[:3])
             yield f"the labels have no class names, so the model's numbers apply ({meaning}). Add a classes.txt"
-
-
-def _enclose(x: list[float], y: list[float]) -> list[float]:
-    return [(min(x) + max(x)) / 2, (min(y) + max(y)) / 2, max(x) - min(x), max(y) - min(y)]

@@ -36,7 +36,9 @@ def _is_unsplit_export(directory: Path) -> bool:
     if all(os.path.isdir(directory / name) for name in _HALVES) or any(directory.glob("obj_*_data")):
         return True
     has_names = any(os.path.isfile(directory / name) for name in ("classes.txt", "obj.names", "_darknet.labels"))
-    return has_names and any(map(media.is_media, directory.glob("*")))
+    # A classifier's directory may have a stray list too.
+    pictures = filter(media.is_media, directory.glob("*"))
+    return has_names and any(os.path.isfile(each.with_suffix(".txt")) for each in pictures)
 
 
 def _key(path: Path) -> tuple[str, ...]:

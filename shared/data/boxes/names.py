@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 from fleetfed.shared.data.files import text_of
 from fleetfed.shared.errors import ConfigError
 
+_MOST_CHARACTERS: Final = 1 << 18
+_LONGEST_ITEM: Final = 300
 _YAML: Final = (".yaml", ".yml")
 _QUOTED: Final = r"""'(?:[^']|'')*'|"(?:[^"\\]|\\.)*\""""
 _COMMENT: Final = re.compile(rf"(?<!\w)({_QUOTED})|(?:^|\s)#.*")
@@ -53,13 +55,15 @@ def read_names(paths: Iterable[Path]) -> Names | None:
 
 def _read(path: Path) -> dict[int, str]:
     with text_of(path) as file:
-        text = file.read()
+        text = file.read(_MOST_CHARACTERS + 1)
     try:
+        if len(text) > _MOST_CHARACTERS:
+            raise ValueError(f"the file has more than {_MOST_CHARACTERS:,} characters")
         if path.suffix == ".json":
             return {int(each["id"]): each["name"].strip() for each in json.loads(text).get("categories", ())}
         if path.suffix in _YAML:
             return _parse_yaml(text)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         remedy = "Replace the file by a classes.txt with one name on each line"
         raise ConfigError(f"{path}: the class names cannot be read: {error}. {remedy}") from error
     return {number: line.strip() for number, line in enumerate(text.splitlines()) if line.strip()}
@@ -80,7 +84,7 @@ def _parse_yaml(text: str) -> dict[int, str]:
         items = value.splitlines()
     names = {}
     for position, item in enumerate(filter(str.strip, items)):
-        parts = _ITEM.fullmatch(item)
+        parts = _ITEM.fullmatch(item) if len(item) <= _LONGEST_ITEM else None
         if parts is None:
             raise ValueError(f"expected a name, found {item.strip()[:40]!r}")
         names[int(parts[1] or position)] = _unquote(parts[2])

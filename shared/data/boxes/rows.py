@@ -131,7 +131,8 @@ def are_boxes(y: Array) -> bool:
     """Return whether targets have the form of padded rows. Use it only where no model tells."""
     if y.shape[2:] != (5,) or y.dtype.kind != "f" or not y.size:
         return False
-    return bool(y.min() >= 0 and y[..., 1:].max() < 2 and not (y[..., 0] % 1).any())
+    has_sizes = y[y.any(axis=2), 3:].all()
+    return bool(has_sizes and y.min() >= 0 and y[..., 1:].max() < 2 and not (y[..., 0] % 1).any())
 
 
 def main_classes(y: Array) -> Array:

@@ -92,8 +92,9 @@ def test_rehearsal_has_the_originals_detections_and_its_agreement_shows_forgetti
     assert measure_agreement(trained(built, 0 * Y), built.card)["agreement"] < 0.6
 
 
-def test_label_map_may_begin_with_the_background() -> None:
-    objects = imported(ssd(), class_names=["???", *NAMES], train_classes=["Green"]).card.objects
+def test_label_map_may_begin_with_the_background(tmp_path) -> None:
+    (tmp_path / "labels.txt").write_text("\n".join(["???", *NAMES]))
+    objects = imported(ssd(), nearby_labels=tmp_path / "labels.txt", train_classes=["Green"]).card.objects
     assert objects
     assert (objects.names, objects.trained) == (NAMES, (1,))
 

@@ -97,6 +97,7 @@ def test_named_data_for_a_model_without_names_asks_for_its_label_file(export: Pa
         ("0 .5 .5 .2", "expected 5 numbers"),
         ("red .5 .5 .2 .2", "expected 5 numbers"),
         ("0 .5 .5 .2 .2 .9", "without confidences"),
+        ("0 .7 .7 .1 .1 .9 1", "keypoints or polygons"),
         ("0 16 16 8 8", "Divide pixels"),
         ("0 .8 .8 .9 .9", "not its corners"),
         ("0 nan .5 .2 .2", "not within the picture"),
@@ -130,11 +131,11 @@ def test_odd_file_in_an_export_is_reported(export: Path, file: str, text: str, e
     assert note in data.notes[0]
 
 
-def test_polygon_and_protruding_box_become_boxes_within_the_picture(export: Path) -> None:
-    (export / "labels/011.txt").write_bytes("\ufeff1 .1 .2 .5 .2 .3 .8\r\n2\t.95 .5 .2 .2\r\n".encode())
+def test_protruding_box_is_clipped_to_the_picture(export: Path) -> None:
+    (export / "labels/011.txt").write_bytes("\ufeff1 .3 .5 .4 .6\r\n2\t.95 .5 .2 .2\r\n".encode())
     data = read(export)
     np.testing.assert_allclose(data.y[-1, :2], [[1, 0.3, 0.5, 0.4, 0.6], [2, 0.925, 0.5, 0.15, 0.2]], atol=1e-6)
-    assert len(data.notes) == 2
+    assert len(data.notes) == 1
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
@@ -184,3 +185,11 @@ def test_rehearsal_takes_all_pictures_with_or_without_labels(export: Path, part:
     (export / "labels/001.txt").unlink()
     data, notes = read_examples(export / part, model().card.inputs)
     assert (len(data), notes) == (12, [])
+
+
+def test_list_of_another_split_names_the_classes_too(tmp_path: Path) -> None:
+    root = write_export(tmp_path / "door", X, Y, "images/val", "labels/val", "classes.txt")
+    (root / "classes.txt").unlink()
+    (root / "labels/train").mkdir()
+    (root / "labels/train/classes.txt").write_text("blue\ngreen\nred")
+    np.testing.assert_array_equal(read(root).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
