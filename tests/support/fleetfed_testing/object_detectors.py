@@ -46,7 +46,7 @@ class _Detector(Writer):
             if hidden:
                 x = self.conv(x, np.eye(24)[:, None, None] + self._rng.normal(0, 0.01, (24, 1, 1, 24)), 0, cells)
             y = self.conv(x, self._rng.normal(0, spread, (values, 1, 1, 24)), bias, cells)
-            lists.append(self("RESHAPE", y, np.int32([1, cells**2, values]), shape=(1, cells**2, values)))
+            lists.append(self("RESHAPE", y, np.array([1, cells**2, values], np.int32), shape=(1, cells**2, values)))
         return self("CONCATENATION", *lists, shape=(1, _CANDIDATES, values), options="Concatenation", axis=1)
 
 
@@ -76,10 +76,10 @@ def ssd(squash: str = "LOGISTIC") -> bytes:
 def yolo(*, in_pixels: bool = False) -> bytes:
     write, unit = _Detector(), np.float32(SIZE if in_pixels else 1)
     offsets, logits = write.branches(4, 0, 0.003, hidden=True), write.branches(len(NAMES), -3, 0.05, hidden=True)
-    scaled = write("MUL", offsets, np.float32([0.05]) * unit, shape=(1, _CANDIDATES, 4), options="Mul")
+    scaled = write("MUL", offsets, np.array([0.05], np.float32) * unit, shape=(1, _CANDIDATES, 4), options="Mul")
     boxes = write("ADD", scaled, _anchors()[:, [1, 0, 3, 2]].copy() * unit, shape=(1, _CANDIDATES, 4), options="Add")
-    boxes = write("TRANSPOSE", boxes, np.int32([0, 2, 1]), shape=(1, 4, _CANDIDATES))
-    logits = write("TRANSPOSE", logits, np.int32([0, 2, 1]), shape=(1, len(NAMES), _CANDIDATES))
+    boxes = write("TRANSPOSE", boxes, np.array([0, 2, 1], np.int32), shape=(1, 4, _CANDIDATES))
+    logits = write("TRANSPOSE", logits, np.array([0, 2, 1], np.int32), shape=(1, len(NAMES), _CANDIDATES))
     scores = write("LOGISTIC", logits, shape=(1, len(NAMES), _CANDIDATES))
     write("CONCATENATION", boxes, scores, shape=(1, 4 + len(NAMES), _CANDIDATES), options="Concatenation", axis=1)
     return encode(write.graph.model)
