@@ -107,7 +107,7 @@ RENEWALS: Final = {
         partial(sensor_logs.stations_for_a_year, channel=channel, offset=offset, days=42),
         has_alone=False,
     )
-    for channel, offset in (("no2", 200), ("temperature", 20), ("temperature", 10))
+    for channel, offset in (("temperature", 20), ("temperature", 10))
 }
 FORECASTERS: Final = {
     # The baselines train once, so the forecaster gets no renewals either.
