@@ -35,7 +35,9 @@ def share_found(file: Path) -> float:
     for picture, target in zip(*squares(50, seed=99), strict=True):
         runtime.set_tensor(runtime.get_input_details()[0]["index"], picture[None] / np.float32(255))
         runtime.invoke()
-        corners, labels, scores, _ = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        *outputs, count = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        # The operator leaves the rows after its count uninitialized.
+        corners, labels, scores = (each[: int(count)] for each in outputs)
         low, high = corners[:, [1, 0]], corners[:, [3, 2]]
         wanted = target[(target[:, 3] > 0) & (target[:, 0] < 2)]
         is_near = overlaps(wanted[:, 1:], np.hstack([(low + high) / 2, high - low])) > 0.5

@@ -64,7 +64,9 @@ def test_detections_equal_those_of_the_post_processing_operator() -> None:
     for picture in X[Y[:, 1, 3] > 0][:5]:
         runtime.set_tensor(0, picture[None])
         runtime.invoke()
-        corners, labels, scores, _ = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        *outputs, count = (runtime.get_tensor(each["index"])[0] for each in runtime.get_output_details())
+        # The operator leaves the rows after its count uninitialized.
+        corners, labels, scores = (each[: int(count)] for each in outputs)
         found = detect(released(built, file).infer(picture[None])[0], built.card.objects)
         assert found["score"] == pytest.approx(scores, abs=1e-5)
         top, left, bottom, right = corners[0]
