@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -24,9 +24,6 @@ from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.torch_data import is_dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, by_position, join
-
-if TYPE_CHECKING:
-    from fleetfed.sdk.run import Run
 
 Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
 """Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table.
@@ -116,7 +113,7 @@ def partition(
     by: str | ArrayLike = "dirichlet",
     alpha: float = 0.5,
     seed: int = 1,
-    model: Run | None = None,
+    model: Any = None,
 ) -> dict[str, tuple[Any, ...]]:
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
@@ -189,7 +186,7 @@ def partition(
     return {name: take(part) for name, part in zip(_ids(devices), parts, strict=True)}
 
 
-def _read_whole(source: Any, model: Run | None) -> tuple[Any, Any, Any]:
+def _read_whole(source: Any, model: Any) -> tuple[Any, Any, Any]:
     """Return the examples at a path or in a PyTorch dataset as ``(x, y, sample_weight)``."""
     # One device's memory limit does not apply to the data of a whole fleet.
     config = DataConfig(max_mib=1 << 20)

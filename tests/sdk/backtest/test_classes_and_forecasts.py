@@ -1,4 +1,4 @@
-"""Classifiers and forecasters over weeks of hourly readings, in a replay and on a live device."""
+"""Covers `classes` and `forecasts` over weeks of hourly readings, in a replay and on a live device."""
 
 from contextlib import closing
 from dataclasses import replace

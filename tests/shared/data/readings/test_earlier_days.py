@@ -1,4 +1,4 @@
-"""The rows from earlier days that precede a forecaster's window."""
+"""Covers `Grid.earlier_days`, the rows that precede a forecaster's window."""
 
 import numpy as np
 import pytest
