@@ -77,7 +77,7 @@ def score_people(detections: list[Any], labels: list[Any]) -> dict[str, float]:
 
 def agreement(detections: list[Any], originals: list[Any]) -> dict[str, float]:
     """Return how many of the original's detections remain, and how many others are new, from `SHOWN` on."""
-    counts = {}
+    counts: dict[str, float] = {}
     for name, is_person in (("people", True), ("others", False)):
         new, old = (
             [rows[(rows[:, 0] >= SHOWN) & ((rows[:, 1] == 0) == is_person)] for rows in each]

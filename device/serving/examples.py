@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fleetfed.shared.data import store
-from fleetfed.shared.data.boxes.stored import Boxes, pack_boxes
+from fleetfed.shared.data.box_stored import Boxes, pack_boxes
 from fleetfed.shared.data.retention import DatedRows
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array

@@ -12,8 +12,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.aggregate.absurd import without_absurd
-from fleetfed.shared.data import dataset, sources
-from fleetfed.shared.data.boxes import rows as box_rows
+from fleetfed.shared.data import box_rows, dataset, sources
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset

@@ -17,9 +17,8 @@ from numpy.typing import NDArray
 
 from fleetfed.sdk.data import schemes
 from fleetfed.sdk.data.schemes import Indices
-from fleetfed.shared.data import dataset, media, sources, store
-from fleetfed.shared.data.boxes import rows as box_rows
-from fleetfed.shared.data.boxes.layout import is_export
+from fleetfed.shared.data import box_rows, dataset, media, sources, store
+from fleetfed.shared.data.box_layout import is_export
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError

@@ -15,9 +15,8 @@ from numpy.typing import ArrayLike
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
-from fleetfed.shared.data import dataset, files, functions
-from fleetfed.shared.data.boxes import rows as box_rows
-from fleetfed.shared.data.boxes.layout import is_export
+from fleetfed.shared.data import box_rows, dataset, files, functions
+from fleetfed.shared.data.box_layout import is_export
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data import torch_data
-from fleetfed.shared.data.boxes import rows as box_rows
+from fleetfed.shared.data import box_rows, torch_data
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays, objects_as_text

@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from fleetfed.shared.data import files, functions, media, records, store
-from fleetfed.shared.data.boxes.directory import read_boxes
-from fleetfed.shared.data.boxes.layout import Layout, has_exports
-from fleetfed.shared.data.boxes.names import files_above
-from fleetfed.shared.data.boxes.stored import with_class_numbers
+from fleetfed.shared.data.box_directory import read_boxes
+from fleetfed.shared.data.box_layout import Layout, has_exports
+from fleetfed.shared.data.box_names import files_above
+from fleetfed.shared.data.box_stored import with_class_numbers
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints, of_records

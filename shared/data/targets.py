@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.boxes import rows as box_rows
+from fleetfed.shared.data import box_rows
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import (

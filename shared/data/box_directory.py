@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared.data import box_rows as rows
 from fleetfed.shared.data import media
-from fleetfed.shared.data.boxes import rows
-from fleetfed.shared.data.boxes.layout import Layout, has_exports
-from fleetfed.shared.data.boxes.names import Names, files_above, read_names
+from fleetfed.shared.data.box_layout import Layout, has_exports
+from fleetfed.shared.data.box_names import Names, files_above, read_names
 from fleetfed.shared.data.files import Content, text_of
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets

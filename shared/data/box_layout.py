@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.shared.data import media
-from fleetfed.shared.data.boxes.names import may_have_names
+from fleetfed.shared.data.box_names import may_have_names
 from fleetfed.shared.data.media import Entry
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.boxes import rows
+from fleetfed.shared.data import box_rows as rows
 from fleetfed.shared.data.fingerprints import SourcedBatch
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets

@@ -1,1 +1,0 @@
-"""Read the labeled boxes from which an object detector learns. `fleetfed.shared.model.boxes` gives their form."""
