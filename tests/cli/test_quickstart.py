@@ -83,8 +83,8 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     sent = sum(
         json.loads(path.read_text())["wire"]["sent"] for path in directory.glob("fleet/[abk]*/state/status.json")
     )
-    assert cells[4] == "kB"
-    assert 1000 * float(cells[3]) <= sent - report["wire_bytes_up"] + 50, "the first run's traffic is not shown again"
+    assert cells[5] == "kB"
+    assert 1000 * float(cells[4]) <= sent - report["wire_bytes_up"] + 50, "the first run's traffic is not shown again"
     assert "bath was killed externally; restarting it" in screen.said.getvalue()
     assert json.loads((attic / "state" / "status.json").read_text())["release"]["version"] == 3
     configured = config.read(directory / "fleet/coordinator/coordinator.toml")["rounds"]
@@ -103,7 +103,7 @@ def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
     for arguments in (("digits", "recordings", "--privacy", privacy), ()):
         done = fleetfed(directory, "quickstart", *arguments, "--rounds", "1")
         assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1].split()[:3:2] == ["2", "2"], "round 2 has both devices"
+    assert done.stdout.splitlines()[-1].split()[:4:3] == ["2", "2"], "round 2 has both devices"
 
 
 @pytest.mark.slow
