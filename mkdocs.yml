@@ -147,6 +147,7 @@ nav:
       - concepts/scaling.md
       - concepts/limitations.md
   - Reference:
+      - reference/stability.md
       - reference/api.md
       - reference/cli.md
       - reference/settings.md

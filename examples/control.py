@@ -2,8 +2,8 @@
 
     python examples/control.py runs/demo/keys/identities/operator 127.0.0.1 8883
 
-It uses the fleet's wire and trust modules and paho-mqtt. `docs/reference/control.md` tells the same for other
-languages.
+It illustrates `docs/reference/control.md` for a client in another language, and uses internal modules for that.
+In a Python program, use `fleetfed.Fleet` instead.
 """
 
 import json

@@ -1,11 +1,16 @@
-"""Federated learning for fleets of IoT devices: `simulate` a fleet, or drive a running `Fleet`."""
+"""Federated learning for fleets of IoT devices: `simulate` a fleet, or control a running `Fleet`.
+
+This module and `fleetfed.device` are the whole public API. Any other module can change in any release.
+"""
 
 # The build installs this file as fleetfed/__init__.py, which devices import too: so it loads nothing before its use.
 import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fleetfed.cloud_coordinator.coordinator.training.step import StepError
     from fleetfed.sdk.callbacks import Callback, TensorBoardCallback
+    from fleetfed.sdk.comparison.result import Comparison, Result
     from fleetfed.sdk.data.sources import partition
     from fleetfed.sdk.fleet import Fleet
     from fleetfed.sdk.flower import from_flower
@@ -16,12 +21,35 @@ if TYPE_CHECKING:
     from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation.simulate import simulate
     from fleetfed.sdk.statistics import statistics
+    from fleetfed.shared.aggregate.statistics import Statistics
+    from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
+    from fleetfed.shared.control.replies import MetricReport
+    from fleetfed.shared.errors import ConfigError, DataError, FleetFedError, RemoteProtocolError, StorageError
+    from fleetfed.shared.model.card import ModelCard
+    from fleetfed.shared.model.measurement import Measurement
+
+    __version__: str
 
 __all__ = [
     "Callback",
+    "CommandFailedError",
+    "Comparison",
+    "ConfigError",
+    "DataError",
     "Fleet",
+    "FleetFedError",
     "MLflowCallback",
+    "Measurement",
+    "MetricReport",
+    "ModelCard",
+    "NoAnswerError",
+    "RejectedError",
+    "RemoteProtocolError",
+    "Result",
     "Run",
+    "Statistics",
+    "StepError",
+    "StorageError",
     "TensorBoardCallback",
     "build",
     "federated_learning",
@@ -32,26 +60,50 @@ __all__ = [
     "statistics",
 ]
 _MODULES = {
-    "Callback": "callbacks",
-    "MLflowCallback": "mlflow_tracking",
-    "TensorBoardCallback": "callbacks",
-    "Fleet": "fleet",
-    "Run": "run",
-    "build": "models",
-    "partition": "data.sources",
-    "federated_learning": "flox",
-    "from_flower": "flower",
-    "from_torch": "pytorch",
-    "simulate": "simulation.simulate",
-    "statistics": "statistics",
+    "Callback": "sdk.callbacks",
+    "CommandFailedError": "shared.control.errors",
+    "Comparison": "sdk.comparison.result",
+    "ConfigError": "shared.errors",
+    "DataError": "shared.errors",
+    "Fleet": "sdk.fleet",
+    "FleetFedError": "shared.errors",
+    "MLflowCallback": "sdk.mlflow_tracking",
+    "Measurement": "shared.model.measurement",
+    "MetricReport": "shared.control.replies",
+    "ModelCard": "shared.model.card",
+    "NoAnswerError": "shared.control.errors",
+    "RejectedError": "shared.control.errors",
+    "RemoteProtocolError": "shared.errors",
+    "Result": "sdk.comparison.result",
+    "Run": "sdk.run",
+    "Statistics": "shared.aggregate.statistics",
+    "StepError": "cloud_coordinator.coordinator.training.step",
+    "StorageError": "shared.errors",
+    "TensorBoardCallback": "sdk.callbacks",
+    "build": "sdk.models",
+    "federated_learning": "sdk.flox",
+    "from_flower": "sdk.flower",
+    "from_torch": "sdk.pytorch",
+    "partition": "sdk.data.sources",
+    "simulate": "sdk.simulation.simulate",
+    "statistics": "sdk.statistics",
 }
 
 
-def __getattr__(name: str) -> object:
+def _load(name: str) -> object:
+    if name == "__version__":
+        return importlib.import_module("fleetfed.shared.version").VERSION
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"fleetfed.sdk.{_MODULES[name]}"), name)
+    extras = importlib.import_module("fleetfed.shared.system.extras")
+    with extras.naming_extra("coordinator", purpose=f"fleetfed.{name}"):
+        return getattr(importlib.import_module(f"fleetfed.{_MODULES[name]}"), name)
 
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+# A type checker that sees `__getattr__` accepts every misspelled name.
+if not TYPE_CHECKING:
+    __getattr__ = _load

@@ -20,7 +20,7 @@ from fleetfed.sdk.client.models import download_version, fetch_model, upload_mod
 from fleetfed.sdk.client.pages import ask_contributors, ask_metrics, ask_rounds
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, make_row, progress_line
-from fleetfed.sdk.settings import as_toml, rounds_table
+from fleetfed.sdk.settings import LearningRate, as_toml, rounds_table
 from fleetfed.sdk.statistics import BINS, collect
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.control import aborts, commands
@@ -53,7 +53,8 @@ class Fleet:
 
     Raises:
         ConfigError: The configuration or the identity is invalid.
-        RejectedError, NoAnswerError: From any method, as in `ControlClient.request`.
+        RejectedError: The coordinator rejected a method's command. The error has a stable ``label``.
+        NoAnswerError: The coordinator did not answer a method's command in time.
     """
 
     def __init__(
@@ -152,6 +153,11 @@ class Fleet:
         self,
         rounds: int,
         *,
+        epochs: int | None = None,
+        learning_rate: LearningRate | None = None,
+        optimizer: str | None = None,
+        fraction: float | None = None,
+        mode: str | None = None,
         stop: Callable[[dict[str, Any]], object] | None = None,
         callbacks: Callbacks = (),
         progress: bool = True,
@@ -163,12 +169,26 @@ class Fleet:
 
         Args:
             rounds: The number of rounds to complete.
+            epochs: The number of local epochs per round.
+            learning_rate: The devices' learning rate, or its schedule.
+            optimizer: The devices' optimizer: ``sgd``, ``adam``, ``adamw`` or ``nadam``.
+            fraction: The fraction of the devices that each round selects.
+            mode: ``secure`` for secure aggregation, or ``plain`` if the policy allows it.
             stop: Called in another thread with each round's history row. Return true to pause after the open round.
             callbacks: As in `simulate`.
             progress: Whether to print a line for each round, and the reason for any wait.
-            settings: Overrides for the coordinator's round settings, as in `simulate`.
+            settings: Any other round setting, as in `simulate`. The coordinator's configuration has the defaults.
         """
-        table, show = rounds_table(rounds, settings), console.print_lines if progress else lambda _: None
+        table = rounds_table(
+            rounds,
+            settings,
+            epochs=epochs,
+            learning_rate=learning_rate,
+            optimizer=optimizer,
+            fraction=fraction,
+            mode=mode,
+        )
+        show = console.print_lines if progress else lambda _: None
         with CallbackList(callbacks, table) as reported:
 
             def on_round_end(row: dict[str, Any]) -> object:

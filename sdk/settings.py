@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import Any, Final
 
@@ -13,6 +13,9 @@ from fleetfed.cloud_coordinator.coordinator.settings.aggregation import SecureCo
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig, TrainingConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.compiled import as_schedule
+
+LearningRate = float | Mapping[Any, Any] | Callable[[int], float]
+"""A constant, a schedule as in ``coordinator.toml``, or a function of the round number."""
 
 _TABLES: Final = {"selection": SelectionConfig, "training": TrainingConfig, "aggregation": SecureConfig}
 _TABLE_OF: Final = {each.name: name for name, table in _TABLES.items() for each in fields(table)}
@@ -28,8 +31,10 @@ _ELSEWHERE: Final = {
 }
 
 
-def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table for this many rounds, with each keyword argument in the table that it belongs to.
+def rounds_table(rounds: int, settings: Mapping[str, Any], **named: Any) -> dict[str, Any]:
+    """Return the table for this many rounds, with each setting in the table that it belongs to.
+
+    ``named`` has the settings that the caller takes as named arguments. A value of None selects the default.
 
     Raises:
         ConfigError: a name is unknown, or there is no round.
@@ -45,7 +50,7 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"Did you mean {close[0]}?" if close else f"Valid settings: {', '.join(_KNOWN)}"
             raise ConfigError(f"there is no setting named {name}. {hint}")
-    table = nest(as_toml({"rounds": rounds, **settings}))
+    table = nest(as_toml({"rounds": rounds, **named, **settings}))
     training = table.get("training", {})
     if callable(training.get("learning_rate")):
         training["learning_rate"] = as_schedule(training["learning_rate"])

@@ -5,7 +5,7 @@ functions-framework --source main.py --target train --host 127.0.0.1 --port 8080
 
 import os
 
-from fleetfed.device.faas.function import TrainingFunction
+from fleetfed.device import TrainingFunction
 
 function = TrainingFunction({"path": "data/{device}.npz"}, secret=os.environ["FLEETFED_SECRET"])
 

@@ -24,9 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.device.training.trainer import Trained
-from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import load, split
+from fleetfed.device import Trained, TrainingData
 
 FEATURES, CLASSES = 64, 10
 RATE, BATCH = 0.1, 16
@@ -36,16 +34,16 @@ class LinearTrainer:
     """Multinomial logistic regression by gradient descent."""
 
     def __init__(self, settings):
-        self.settings = settings.data
+        self.data = TrainingData(settings.data)
 
     def prepare(self, card):
         """Say what there is to train on; whatever is raised here is told to the person at the device."""
-        return f"{len(load(self.settings))} examples"
+        training, held_out = self.data.read(None)
+        return f"{len(training) + len(held_out)} examples"
 
     def train(self, task):
         """Return what the weights have become on this device's data."""
-        data = load(self.settings)
-        training, _ = split(data, holdout=self.settings.holdout, seed=self.settings.seed)
+        training, _ = self.data.read(None)
         weights = task.tensors()
         losses = []
         for _ in range(task.training.epochs):
@@ -80,8 +78,8 @@ def trainer(settings):
 
 def measure(weights):
     """The coordinator calls this with every new version's weights."""
-    data = load(DataConfig(path=Path(__file__).with_name("validation.npz")))
-    x, y = data.batch(np.arange(len(data)))
+    with np.load(Path(__file__).with_name("validation.npz")) as data:
+        x, y = data["x"], data["y"]
     probability = softmax(x.reshape(len(x), -1) @ weights["kernel"] + weights["bias"])
     return {
         "accuracy": float((probability.argmax(axis=1) == y).mean()),

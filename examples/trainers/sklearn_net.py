@@ -11,9 +11,7 @@ from pathlib import Path
 import numpy as np
 from sklearn.neural_network import MLPClassifier
 
-from fleetfed.device.training.trainer import Trained
-from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import load, split
+from fleetfed.device import Trained, TrainingData
 
 FEATURES, CLASSES = 64, 10
 
@@ -41,15 +39,16 @@ class NetworkTrainer:
     """What the device calls in each round."""
 
     def __init__(self, settings):
-        self.settings = settings.data
+        self.data = TrainingData(settings.data)
 
     def prepare(self, card):
         """Say what there is to train on."""
-        return f"{len(load(self.settings))} examples"
+        training, held_out = self.data.read(None)
+        return f"{len(training) + len(held_out)} examples"
 
     def train(self, task):
         """Return what the weights have become on this device's data."""
-        training, _ = split(load(self.settings), holdout=self.settings.holdout, seed=self.settings.seed)
+        training, _ = self.data.read(None)
         model = network()
         load_tensors(model, task.tensors())
         losses = []
@@ -68,8 +67,8 @@ def trainer(settings):
 
 def measure(weights):
     """The coordinator calls this with every new version's weights."""
-    data = load(DataConfig(path=Path(__file__).with_name("validation.npz")))
-    x, y = data.batch(np.arange(len(data)))
+    with np.load(Path(__file__).with_name("validation.npz")) as data:
+        x, y = data["x"], data["y"]
     model = network()
     load_tensors(model, weights)
     return {"accuracy": float(model.score(x.reshape(len(x), -1), y)), "examples": len(y)}

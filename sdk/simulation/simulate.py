@@ -29,7 +29,7 @@ from fleetfed.sdk.models import as_run
 from fleetfed.sdk.preview import preview
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.scaffold import check_scaffold
-from fleetfed.sdk.settings import as_toml, rounds_table
+from fleetfed.sdk.settings import LearningRate, as_toml, rounds_table
 from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
 from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
@@ -58,6 +58,11 @@ def simulate(
     data: FleetData | Sequence[Any] | Mapping[str, Any],
     rounds: int,
     *,
+    epochs: int | None = None,
+    learning_rate: LearningRate | None = None,
+    optimizer: str | None = None,
+    fraction: float | None = None,
+    mode: str | None = None,
     validation: Data | None = None,
     holdout: float = 0.2,
     device_labels: Mapping[str, Mapping[str, str]] | None = None,
@@ -93,6 +98,11 @@ def simulate(
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
             ``early_stopping`` rounds without a better score. It stops with a warning after ten aborted rounds in a row,
             or when the privacy budget is spent.
+        epochs: The number of local epochs per round. Defaults to 1.
+        learning_rate: The devices' learning rate, or its schedule. Defaults to the model's, or else the optimizer's.
+        optimizer: The devices' optimizer: ``sgd``, ``adam``, ``adamw`` or ``nadam``. Defaults to the model's.
+        fraction: The fraction of the devices that each round selects. Defaults to all.
+        mode: ``secure`` for secure aggregation, which is the default, or ``plain``.
         validation: The examples on which every version is evaluated.
         holdout: The fraction of each device's examples that is held out for evaluation.
         device_labels: Each device's labels, keyed by device id. The settings ``labels`` and ``training_for`` use them.
@@ -127,8 +137,8 @@ def simulate(
         allow_low_score: Whether to train a model whose trained head scores near chance on the data. That usually
             means a wrong pixel range or class order; see `build`.
         progress: Whether to print what the model sees of the data, and a line for each round.
-        **settings: Any setting from ``[rounds]`` or from its tables ``selection``, ``training`` and ``aggregation``,
-            such as ``monitor="auc"`` or ``fraction=0.2``. The defaults are the same, except that ``minimum_cohort`` is
+        **settings: Any other setting of ``[rounds]`` or of its tables ``selection``, ``training`` and ``aggregation``,
+            such as ``monitor="auc"`` or ``target=0.95``. The defaults are the same, except that ``minimum_cohort`` is
             lowered if rounds have few devices.
 
     Returns:
@@ -145,7 +155,9 @@ def simulate(
         raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")
     if not isinstance(scaffold, bool):
         raise ConfigError("`scaffold` must be True or False")
-    given = rounds_table(rounds, settings)
+    given = rounds_table(
+        rounds, settings, epochs=epochs, learning_rate=learning_rate, optimizer=optimizer, fraction=fraction, mode=mode
+    )
     reported = CallbackList(callbacks, given)
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     named = by_device(data)

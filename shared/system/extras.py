@@ -69,6 +69,22 @@ def warn_if_broken(library: str, error: ImportError, *, fallback: str) -> None:
 
 
 @contextmanager
+def naming_extra(extra: str, *, purpose: str) -> Iterator[None]:
+    """Name the extra to install in the `ModuleNotFoundError` of a library that the block imports."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if _is_ours(error):
+            raise
+        raise ModuleNotFoundError(f"{purpose} needs {error.name}: {how_to_install(extra)}", name=error.name) from error
+
+
+def _is_ours(error: ModuleNotFoundError) -> bool:
+    """Return whether one of FleetFed's own modules is missing, which no extra installs."""
+    return (error.name or "").partition(".")[0] == "fleetfed"
+
+
+@contextmanager
 def run_program(name: str, extra: str) -> Iterator[None]:
     """Run a console script; end the process with a message if a library of its extra is not installed.
 
@@ -79,7 +95,6 @@ def run_program(name: str, extra: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        # One of our own modules that is missing is a broken installation, not a missing extra.
-        if (error.name or "").partition(".")[0] == "fleetfed":
+        if _is_ours(error):
             raise
         sys.exit(f"{name}: the Python module {error.name} is not installed: {how_to_install(extra)}")
