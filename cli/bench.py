@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.round import add_setting
+from fleetfed.cli.training_options import with_assignments
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import extras, plugins
 from fleetfed.shared.system.files import write_atomic
@@ -72,9 +71,7 @@ def bench(
     chosen, out = tables.PAPERS[paper], out or Path("runs") / "bench" / paper
     if unknown := set(names) - chosen.tables.keys():
         raise click.UsageError(f"{paper} has no table {min(unknown)}. Available tables: {', '.join(chosen.tables)}")
-    changes: dict[str, Any] = {}
-    for text in settings:
-        add_setting(changes, text)
+    changes = with_assignments({}, settings)
     if "seed" in changes:
         raise click.UsageError("set the seed with --seed so that it also applies to the data and the baselines")
     plugins.search_in(Path())

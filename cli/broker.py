@@ -83,7 +83,7 @@ def run(config_path: Path, log_format: str) -> int:
     "--site", "sites", multiple=True, help="With --keys: a site that this broker serves. Repeatable.  [default: all]"
 )
 @click.option(
-    "--open",
+    "--any-device",
     "open_devices",
     is_flag=True,
     help="Allow any device with a valid certificate instead of listing each device.",
@@ -155,10 +155,10 @@ def render_(
         raise click.UsageError("--for aws-iot and --arn arn:aws:iot:REGION:ACCOUNT must be used together")
     if Engine(engine) in (Engine.RABBITMQ, Engine.NATS) and open_devices:
         raise click.UsageError(
-            f"--open is not supported for {engine}, which requires all devices to be listed in advance"
+            f"--any-device is not supported for {engine}, which requires all devices to be listed in advance"
         )
     if open_devices and exact:
-        raise click.UsageError("--open and --exact are mutually exclusive")
+        raise click.UsageError("--any-device and --exact are mutually exclusive")
     members: Inventory
     if keys is not None:
         members = inventory_of(Keyring.load(keys), sites=sites or None, list_devices=not open_devices)

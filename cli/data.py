@@ -11,6 +11,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
+from fleetfed.cli.data_options import column_options
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
@@ -39,8 +40,7 @@ def data() -> None:
     "--class-name", "class_names", multiple=True, help="Name of a class, if the labels are strings. Repeat for each."
 )
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Use only devices with this label.")
-@click.option("--target", "targets", multiple=True, metavar="COLUMN", help="Label column of the tables in DIRECTORY.")
-@click.option("--ignore", multiple=True, metavar="COLUMN", help="Column of the tables in DIRECTORY that is no input.")
+@column_options
 @control_options
 @output.json_option
 def describe(
@@ -48,7 +48,7 @@ def describe(
     bins: int,
     class_names: tuple[str, ...],
     labels: tuple[str, ...],
-    targets: tuple[str, ...],
+    label_columns: tuple[str, ...],
     ignore: tuple[str, ...],
     config: Path,
     timeout: float,
@@ -64,15 +64,15 @@ def describe(
     from fleetfed.sdk.statistics import statistics
 
     if directory is None:
-        if targets or ignore:
-            raise click.UsageError("--target and --ignore need a DIRECTORY. Devices set their columns under [data].")
+        if label_columns or ignore:
+            raise click.UsageError("--label-column and --ignore need a DIRECTORY. Devices set them under [data].")
         selected = parse_labels(labels)
         fleet = Fleet(operator_config(config), timeout=timeout)
         found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
     elif labels:
         raise click.UsageError("--label selects devices of a running fleet. Omit it, or omit DIRECTORY.")
     else:
-        columns = {"ignore": list(ignore)} | ({"label": list(targets)} if targets else {})
+        columns = {"ignore": list(ignore)} | ({"label": list(label_columns)} if label_columns else {})
         tables = {name: {"path": path, **columns} for name, path in by_device(directory).items()}
         try:
             found = statistics(tables, bins=bins, class_names=class_names)

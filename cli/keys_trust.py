@@ -181,13 +181,13 @@ def sign(
             raise click.exceptions.Exit(code)
 
 
-@click.command(epilog=output.example("fleetfed keys renew", "fleetfed keys renew targets --days 90"))
+@click.command(epilog=output.example("fleetfed keys renew-metadata", "fleetfed keys renew-metadata targets --days 90"))
 @click.argument("role", type=click.Choice(OFFLINE), required=False)
 @click.option("--days", type=click.IntRange(1, 3650), help=f"Validity in days.  [default: {METADATA_DAYS}]")
 @key_option
 @key_directory_option
 @output.json_option
-def renew(role: str | None, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
+def renew_metadata(role: str | None, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
     """Renew the root and targets metadata, or only one of them.
 
     The exit code is 1 while signatures are missing. Repeating the command keeps the staged metadata and its signatures.
@@ -199,13 +199,13 @@ def renew(role: str | None, days: int | None, keys: tuple[str, ...], directory: 
 
 
 @click.command(
-    epilog=output.example("fleetfed keys rotate timestamp", "fleetfed keys rotate targets --replace targets-2")
+    epilog=output.example("fleetfed keys rotate timestamp", "fleetfed keys rotate targets --old-key targets-2")
 )
 @click.argument("role", type=click.Choice(ROLES))
 @click.option(
-    "--replace", "names", multiple=True, help="Replace only this key. Repeatable.  [default: all keys of the role]"
+    "--old-key", "names", multiple=True, help="Replace only this key. Repeatable.  [default: all keys of the role]"
 )
-@click.option("--new-key", metavar="FILE|URI", help="Use this existing key instead of generating one. Needs --replace.")
+@click.option("--new-key", metavar="FILE|URI", help="Use this existing key instead of generating one. Needs --old-key.")
 @passphrase_option
 @key_option
 @key_directory_option

@@ -11,9 +11,10 @@ from typing import Any
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.options import reject_partitioning
+from fleetfed.cli.data_options import partition_options, reject_partitioning
+from fleetfed.cli.options import combined
+from fleetfed.cli.training_options import training_options
 from fleetfed.sdk.local.display import Screen
-from fleetfed.sdk.local.privacy import Level
 from fleetfed.sdk.local.report import Report
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Score
@@ -24,14 +25,8 @@ Step = tuple[str, str]
 
 def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
     """Return a decorator that adds the options of `train`, with this default number of gateways."""
-    options = (
-        click.option(
-            "--devices",
-            type=click.IntRange(1, 500),
-            default=10,
-            show_default=True,
-            help="Number of devices, if the data is one file.",
-        ),
+    return combined(
+        partition_options(max_devices=500),
         click.option(
             "--gateways",
             type=click.IntRange(1, 100),
@@ -45,81 +40,18 @@ def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
         click.option(
             "--rounds", type=click.IntRange(1, 10_000), default=20, show_default=True, help="Number of rounds."
         ),
-        click.option(
-            "--target",
-            type=click.FloatRange(0),
-            default=0.0,
-            help="Stop when the model reaches this accuracy (or this error, for a regression model).",
-        ),
-        click.option(
-            "--partition",
-            type=click.Choice(["dirichlet", "shards", "iid"]),
-            default="dirichlet",
-            show_default=True,
-            help="Partitioning scheme. hmp.npz is always partitioned by volunteer, one per device.",
-        ),
-        click.option(
-            "--alpha",
-            type=click.FloatRange(0, min_open=True),
-            default=0.5,
-            show_default=True,
-            help="Dirichlet concentration. Smaller values make the data more non-IID.",
-        ),
-        click.option(
-            "--per-device",
-            type=click.IntRange(0),
-            default=0,
-            help="Maximum number of examples per device. 0 uses the dataset's default.",
-        ),
-        click.option(
-            "--fraction",
-            type=click.FloatRange(0, 1, min_open=True),
-            default=1.0,
-            show_default=True,
-            help="Fraction of devices selected for each round.",
-        ),
+        training_options(),
         click.option(
             "--bits",
             type=click.IntRange(2, 8),
             help="Bits per coordinate in updates and patches. Default: chosen by the model's size.",
         ),
-        click.option(
-            "--epochs",
-            type=click.IntRange(0, 1000),
-            default=0,
-            help="Local epochs per round. 0 uses 1, or the demo's choice for a built-in model.",
-        ),
-        click.option(
-            "--lr",
-            "learning_rate",
-            type=click.FloatRange(0),
-            default=0.0,
-            help="Learning rate. 0 uses the one that the model was compiled with, or the optimizer's default.",
-        ),
-        click.option(
-            "--optimizer",
-            type=click.Choice(["sgd", "adam", "adamw", "nadam"]),
-            help="Optimizer that the devices use.  [default: the one that the model was compiled with, or sgd]",
-        ),
         click.option("--seed", type=click.IntRange(0, 2**31 - 1), default=1, show_default=True, help="Random seed."),
-        click.option(
-            "--privacy",
-            type=click.Choice([level.value for level in Level]),
-            help="Privacy mode. 'secure' uses secure aggregation, and "
-            "'plain' lets gateways read updates.  [default: secure]",
-        ),
         click.option(
             "--keep", is_flag=True, help="Keep the fleet running until Ctrl-C, so that you can try other commands."
         ),
         output.json_option,
     )
-
-    def decorate(command: output.F) -> output.F:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
 
 
 def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **given: Any) -> int:

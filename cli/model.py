@@ -14,7 +14,7 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
-from fleetfed.cli.model_files import describing_options, imported, low_score_option
+from fleetfed.cli.model_files import describing_options, imported, low_score_option, source_options
 from fleetfed.cli.options import combined
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
@@ -30,26 +30,13 @@ if TYPE_CHECKING:
     from fleetfed.sdk.preview import Preview
 
 _PUBLISH_TIMEOUT = 120.0
+_WEIGHTS: Final = (".npz", ".safetensors")
 _IMPORT_OPTIONS: Final = ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
 def model() -> None:
     """Build, publish and roll back models."""
-
-
-def source_options(function: output.F) -> output.F:
-    """Add the options for the task of a model that does not state it itself."""
-    function = click.option(
-        "--task",
-        type=click.Choice(["classification", "multi_label", "regression", "forecast", "reconstruction"]),
-        help="Task of the model, if it cannot be inferred from the loss. With forecast, the targets are later rows "
-        "of the input, and a Keras model predicts the change from the last row.",
-    )(function)
-    return click.option(
-        "--loss",
-        help="Name of a Keras loss, such as mse or huber.  [default: the loss that the model was compiled with]",
-    )(function)
 
 
 def _target_options(function: output.F) -> output.F:
@@ -94,7 +81,7 @@ _import_options = combined(
         help="For an object detector: a class that the devices label, by name or number. Only these learn. Repeatable.",
     ),
     click.option(
-        "--classes", type=click.IntRange(2), metavar="N", help="For a .tflite: replace the head by one with N classes."
+        "--classes", type=click.IntRange(2), metavar="N", help="Number of classes. A .tflite gets a new head for them."
     ),
     click.option(
         "--add-classes",
@@ -103,7 +90,7 @@ _import_options = combined(
         help="For a .tflite: append N classes to the head, and keep its weights.",
     ),
     click.option(
-        "--output",
+        "--output-tensor",
         "outputs",
         multiple=True,
         metavar="TENSOR",
@@ -143,6 +130,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
         "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
         "fleetfed model build mypackage.nets:wrist --batch 32 --out models",
+        "fleetfed model build weights.npz --name prices --classes 10",
         "fleetfed model build digits --seed 7 --out models",
     )
 )
@@ -169,7 +157,9 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     type=click.Choice(["float32", "float16", "int8"]),
     help="Data type of frozen weights. Smaller types shrink the first download.  [default: float32]",
 )
-@click.option("--clip", is_flag=True, help="Build in support for gradient clipping (training.clip_norm).")
+@click.option(
+    "--gradient-clipping", "clip", is_flag=True, help="Build in support for gradient clipping (training.clip_norm)."
+)
 @click.option(
     "--columns",
     default="",
@@ -191,11 +181,13 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 def build(
     source: str, out: Path, data: Path | None, targets: Path | None, seed: int, as_json: bool, **options: Any
 ) -> None:
-    """Build a trainable .tflite file and its model card.
+    """Build a trainable model file and its model card.
 
     SOURCE is an ordinary .tflite file, a .keras or .h5 file, file.py:function, module:function, or the name of a
     built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist). It may also be a .toml file that describes sensor
     channels (docs/how-to/sensors.md). Only Keras models need TensorFlow.
+
+    An .npz or .safetensors file of named weights becomes a model for a custom trainer (docs/how-to/trainers.md).
 
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
@@ -220,6 +212,9 @@ def build(
         built = _build_description(source, given, seed)
         if tflite_source.is_ordinary(out / f"{built.card.name}.tflite"):
             raise ConfigError(f"the result would overwrite {out / built.card.name}.tflite. Choose a different --out")
+    elif source.endswith(_WEIGHTS):
+        built = _build_weights(Path(source), given | ({"data": data} if data else {}))
+        _protect_original(Path(source), out, built)
     elif tflite_source.is_tflite(source):
         built = tflite_source.build(Path(source), y=_read_targets(data, targets), **given)
         _protect_original(Path(source), out, built)
@@ -238,7 +233,11 @@ def build(
     advice = scaling_advice(built.card)
     if advice:
         tell(f"Note: {advice}")
-    model_file, card, notes = built.save(out), built.card, built.notes
+    _show_built(built, built.save(out), as_json)
+
+
+def _show_built(built: BuiltModel, model_file: Path, as_json: bool) -> None:
+    card, notes = built.card, built.notes
     card_file = model_file.with_suffix(".card")
     facts: dict[str, object] = {
         "model": model_file,
@@ -246,16 +245,18 @@ def build(
         "name": card.name,
         "bytes": model_file.stat().st_size,
         "parameters": card.parameters,
-        "input_shape": list(card.input_shape),
-        "input_range": list(card.inputs[0].range),
         "classes": card.objects.classes if card.objects else card.classes,
-        "batch": card.batch,
     }
+    has_graph = card.suffix == ".tflite"
+    if has_graph:
+        facts |= {"input_shape": list(card.input_shape), "input_range": list(card.inputs[0].range), "batch": card.batch}
+    else:
+        facts["tensors"] = {slot.name: list(slot.shape) for slot in card.tensors}
     if as_json:
         output.print_json(facts | ({"notes": notes} if notes else {}))
     else:
         output.pairs(facts)
-        if not (card.inputs[0].range or card.series or card.scales_on_device):
+        if has_graph and not (card.inputs[0].range or card.series or card.scales_on_device):
             click.echo(
                 "Devices cannot detect wrongly scaled data for this model. Set --input-range to enable the check.",
                 err=True,
@@ -270,9 +271,25 @@ def _build_description(source: str, given: dict[str, Any], seed: int = 0) -> Bui
     return description.build(Path(source), seed)
 
 
+def _build_weights(file: Path, given: dict[str, Any]) -> BuiltModel:
+    from fleetfed.models.assembly.built import BuiltModel
+    from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
+
+    if given.keys() - {"name", "classes", "class_names"}:
+        raise click.UsageError(f"{file} has only weights. Describe it only with --name, --classes and class names")
+    names = given.get("class_names", ())
+    data, card = build_from_tensors(
+        read_arrays(file),
+        name=given.get("name", file.stem.lower()),
+        classes=given.get("classes", len(names)),
+        class_names=names,
+    )
+    return BuiltModel(data=data, card=card)
+
+
 def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
     """Raise `ConfigError` if the result would replace the file that is imported."""
-    target = out / f"{built.card.name}.tflite"
+    target = out / f"{built.card.name}{built.card.suffix}"
     if target.exists() and target.samefile(source) and source.read_bytes() != built.data:
         raise ConfigError(f"the result would overwrite {source}. Choose a different --out or --name")
 
@@ -283,7 +300,7 @@ def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
     reject_other_formats(source)
     if given.keys() & _IMPORT_OPTIONS:
         raise click.UsageError(
-            "--examples, --rehearse, --last-layers, --train-class, --classes, --add-classes and --output "
+            "--examples, --rehearse, --last-layers, --train-class, --classes, --add-classes and --output-tensor "
             "apply only to a .tflite file"
         )
     extras.require("model", "tensorflow", purpose=purpose)
@@ -385,57 +402,6 @@ def _preview(found: Findings, built: BuiltModel | None, data: Path | None) -> Pr
         return replace(seen, warnings=[*seen.warnings, f"the boxes were not drawn: {error}"])
     line = f"{path} shows {len(seen.samples)} of your pictures, with labels in green and detections in red."
     return replace(seen, lines=[*seen.lines, line])
-
-
-@model.command(
-    name="import",
-    epilog=output.example(
-        "fleetfed model import weights.npz --name prices", "fleetfed model import net.safetensors --classes 10"
-    ),
-)
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option(
-    "--out",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path("models"),
-    show_default=True,
-    help="Output directory.",
-)
-@click.option("--name", default="", help="Name of the model and its files.  [default: the name of FILE]")
-@click.option("--classes", type=click.IntRange(2), help="Number of classes, if the model is a classifier.")
-@click.option("--class-name", "class_names", multiple=True, help="Name of a class. Repeat for each class, in order.")
-@output.json_option
-def import_(file: Path, out: Path, name: str, classes: int | None, class_names: tuple[str, ...], as_json: bool) -> None:
-    """Import named weights as a model for a custom trainer.
-
-    FILE is a .safetensors or .npz file with weights from any framework. To train the model, set `trainer` in
-    device.toml and `evaluator` in coordinator.toml. See docs/how-to/trainers.md for NumPy, PyTorch and scikit-learn
-    examples.
-    """
-    from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
-    from fleetfed.shared.system.files import write_atomic
-
-    data, card = build_from_tensors(
-        read_arrays(file),
-        name=name or file.stem.lower(),
-        classes=classes or len(class_names),
-        class_names=class_names,
-    )
-    model_file, card_file = out / f"{card.name}{card.suffix}", out / f"{card.name}.card"
-    write_atomic(model_file, data)
-    write_atomic(card_file, card.encode())
-    facts: dict[str, object] = {
-        "model": model_file,
-        "card": card_file,
-        "name": card.name,
-        "bytes": len(data),
-        "parameters": card.parameters,
-        "tensors": {slot.name: list(slot.shape) for slot in card.tensors},
-    }
-    if as_json:
-        output.print_json(facts)
-    else:
-        output.pairs(facts)
 
 
 @model.command(epilog=output.example("fleetfed model publish models/cnn.tflite"))

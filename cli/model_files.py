@@ -42,6 +42,18 @@ _describing = combined(
         "labels.txt next to it]",
     ),
 )
+source_options = combined(
+    click.option(
+        "--loss",
+        help="Name of a Keras loss, such as mse or huber.  [default: the loss that the model was compiled with]",
+    ),
+    click.option(
+        "--objective",
+        type=click.Choice(["classification", "multi_label", "regression", "forecast", "reconstruction"]),
+        help="Kind of prediction, if it cannot be inferred from the loss. With forecast, the targets are later rows "
+        "of the input, and a Keras model predicts the change from the last row.",
+    ),
+)
 low_score_option = click.option(
     "--allow-low-score", is_flag=True, help="Continue even if a trained model scores near chance on the data."
 )
@@ -59,13 +71,24 @@ def describing_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return _describing(with_names)
 
 
+def reject_if_built(source: str, loss: str | None, objective: str | None) -> None:
+    """Raise `click.UsageError` if `source_options` are given for a model in which they are already fixed."""
+    from fleetfed.models import keras_source, tflite_source
+
+    if (loss or objective) and not (keras_source.is_keras_model(source) or tflite_source.is_ordinary(source)):
+        raise click.UsageError(
+            f"--loss and --objective apply only to a Keras model or an ordinary .tflite file, but {source} is neither. "
+            "Omit them."
+        )
+
+
 @contextmanager
 def imported(source: _Source, targets: Callable[[], Any] = lambda: None, **options: Any) -> Iterator[_Source | Path]:
     """Build an ordinary .tflite or a description, and yield the path of the result. Yield any other source as it is.
 
     Args:
         source: a model as the user has named it.
-        targets: returns the targets of some examples, which show the task, or None.
+        targets: returns the targets of some examples, which show the objective, or None.
         options: options of an import.
 
     Raises:

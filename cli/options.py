@@ -99,23 +99,3 @@ def coordinator_optional() -> Iterator[None]:
         if operator_is_named():
             raise
         click.echo(f"Continuing without the coordinator: {error}", err=True)
-
-
-def reject_partitioning(data: str) -> None:
-    """Reject the current command's options for partitioning one file, if ``data`` is already per device.
-
-    Raises:
-        click.UsageError: The command line has such an option.
-    """
-    from fleetfed.sdk.data import datasets
-
-    if not data or not datasets.is_per_device(Path(data)):
-        return
-    context = click.get_current_context()
-    for option in context.command.params:
-        given = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
-        if given and option.opts[0] in ("--devices", "--partition", "--alpha", "--per-device"):
-            raise click.UsageError(
-                f"{option.opts[0]} applies only to a single data file, but {data} is a directory with one file per "
-                "device. Omit the option."
-            )

@@ -8,10 +8,9 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import local_fleet, output
-from fleetfed.cli.model import source_options
-from fleetfed.cli.model_files import describing_options, low_score_option
+from fleetfed.cli.data_options import compare_option, reading_options
+from fleetfed.cli.model_files import describing_options, low_score_option, reject_if_built, source_options
 from fleetfed.cli.options import directory_option
-from fleetfed.cli.round import add_setting
 from fleetfed.shared.system.output import command_name
 
 _DIRECTORY: Final = Path("fleet")
@@ -20,7 +19,7 @@ _DIRECTORY: Final = Path("fleet")
 @click.command(
     epilog=output.example(
         "fleetfed quickstart cnn.keras recordings/ --compare",
-        "fleetfed quickstart mymodel.py:net table.csv --label humidity --ignore time --devices 5",
+        "fleetfed quickstart mymodel.py:net table.csv --label-column humidity --ignore time --devices 5",
         "fleetfed quickstart wrist recordings/ --rounds 50 --keep",
         "fleetfed quickstart --rounds 10",
     )
@@ -30,20 +29,14 @@ _DIRECTORY: Final = Path("fleet")
 @source_options
 @describing_options
 @low_score_option
-@click.option("--label", "labels", multiple=True, help="Table column to predict.  [default: label]")
-@click.option("--ignore", multiple=True, help="Table column to ignore, such as a timestamp.")
+@reading_options
 @click.option(
     "--pooling/--no-pooling",
     default=True,
     help="Whether a fifth of the devices' files may be pooled as a validation set. Without one, the devices score the "
     "model on their own held-out examples.",
 )
-@click.option(
-    "--compare",
-    is_flag=True,
-    help="Compare the result with float32 FedAvg, central training and each device alone, in a table and a plot.",
-)
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a [rounds] setting. Repeatable.")
+@compare_option
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @click.option(
     "--host",
@@ -55,11 +48,8 @@ def quickstart(
     model: str,
     data: str,
     loss: str | None,
-    task: str | None,
+    objective: str | None,
     class_names: tuple[str, ...],
-    labels: tuple[str, ...],
-    ignore: tuple[str, ...],
-    settings: tuple[str, ...],
     directory: Path,
     **options: Any,
 ) -> int:
@@ -78,7 +68,6 @@ def quickstart(
     """
     from fleetfed.sdk.data.datasets import is_per_device
     from fleetfed.sdk.local.layout import FleetDirectory
-    from fleetfed.shared.data.config import DataConfig
 
     if bool(model) != bool(data):
         raise click.UsageError("specify both MODEL and DATA to create a fleet, or omit both to resume the one in --dir")
@@ -91,18 +80,15 @@ def quickstart(
     if not (options["pooling"] or is_per_device(Path(data))):
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
     options["broker"] = "mosquitto" if options["host"] else "embedded"
-    options["settings"] = {}
-    for text in settings:
-        add_setting(options["settings"], text)
-    build = {"loss": loss, "task": task, "class_names": class_names}
-    reading = DataConfig(label=labels[0] if len(labels) == 1 else labels or "label", ignore=ignore)
+    reject_if_built(model, loss, objective)
+    build = {"loss": loss, "objective": objective, "class_names": class_names}
     again = f"{command_name()} quickstart --keep{'' if directory == _DIRECTORY else f' --dir {directory}'}"
     next_steps = (
         (again, "resume training and keep the fleet running"),
         ("docs/tutorials/your-model.md", "add a device, move one to another machine, export the model"),
     )
     return local_fleet.train(
-        next_steps, model=model, build=build, data=data, reading=reading, directory=directory, lasting=True, **options
+        next_steps, model=model, build=build, data=data, directory=directory, lasting=True, **options
     )
 
 

@@ -30,9 +30,9 @@ def is_keras_model(source: str) -> bool:
     return source.endswith(_ENDINGS) or ":" in source
 
 
-def flags(*, loss: str | None = None, task: str | None = None, class_names: Sequence[str] = ()) -> list[str]:
+def flags(*, loss: str | None = None, objective: str | None = None, class_names: Sequence[str] = ()) -> list[str]:
     """Return the options of `fleetfed model build` for these arguments."""
-    pairs = [("loss", loss), ("task", task), *(("class-name", each) for each in class_names)]
+    pairs = [("loss", loss), ("objective", objective), *(("class-name", each) for each in class_names)]
     return [f"--{name}={value}" for name, value in pairs if value]
 
 

@@ -61,7 +61,7 @@ def build(path: Path, **options: Any) -> BuiltModel:
     unknown = sorted(given.keys() - {each.name for each in fields(ImportOptions)})
     if unknown:
         raise ConfigError(
-            f"{path}: `{unknown[0]}` applies only to Keras models. The loss of a .tflite file follows from its `task`, "
+            f"{path}: `{unknown[0]}` applies only to Keras models. A .tflite file's loss follows from its `objective`, "
             "and the file takes the same values as in your application"
         )
     data, card = read(path), _read_card(path)

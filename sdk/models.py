@@ -29,11 +29,11 @@ def build(
     class_names: Sequence[str] = (),
     label_file: str | Path | None = None,
     loss: Any = None,
-    task: str = "",
+    objective: str = "",
     y: Any = None,
     target_shape: Sequence[int] | None = None,
     frozen: str = "float32",
-    clip: bool = False,
+    gradient_clipping: bool = False,
     input_range: InputRange | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
@@ -58,14 +58,14 @@ def build(
         class_names: The name of each class, in order.
         label_file: A text file with these names, one per line. A .tflite may have its own.
         loss: A Keras loss or its name. Defaults to the loss that the model was compiled with.
-        task: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss does not tell.
+        objective: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss is unclear.
             With ``forecast``, the targets are later rows of the input, and a Keras model predicts the change from the
             last row.
         y: The targets of some examples, as for Keras's ``fit``. They show a custom loss's target shape, and whether the
             model is an autoencoder. This replaces the command's ``--data``.
         target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
         frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
-        clip: Whether to support gradient clipping. This is automatic if the optimizer has a ``clipnorm``.
+        gradient_clipping: Whether to support it. This is automatic if the optimizer has a ``clipnorm``.
         input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data. For pictures,
             these are the values of black and white, such as ``(-1, 1)``. Each may have one number per channel.
         input_unit: The unit of the inputs, for display.
@@ -73,7 +73,7 @@ def build(
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
             A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras
-            autoencoder of rows or windows, if ``task`` or ``y`` shows that the data has no targets.
+            autoencoder of rows or windows, if ``objective`` or ``y`` shows that the data has no targets.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
             batch normalization.
         rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
@@ -101,6 +101,7 @@ def build(
         if run.card.origin is not None:
             warnings.warn(ORIGIN_DROPPED, stacklevel=2)
         return Run(model=run.model, card=scaled_on_device(BuiltModel(data=run.model, card=run.card)).card)
+    options["clip"] = options.pop("gradient_clipping")
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
     if isinstance(model, str | Path):
@@ -140,13 +141,14 @@ def _warn(notes: Sequence[str]) -> None:
         warnings.warn(f"devices differ from Keras: {note}", stacklevel=3)
 
 
-def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
+def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None, **hints: Any) -> Run:
     """Return a run with this model.
 
     Args:
         model: A Keras model or file, the name of a built-in model, a .tflite file, a file with a card, or a `Run`.
         seed: The random seed for a built-in model's initial weights.
         data: Examples whose targets the model is built for.
+        hints: The ``loss`` and ``objective`` of a Keras file, as for `build`.
 
     Raises:
         ConfigError: there is no such model, or it cannot be built.
@@ -166,7 +168,7 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
             read = read_model(path, path.with_suffix(".card"))
             return Run(model=read.file, card=read.card)
         ready = (
-            keras_source.build(source, y=targets_of(data))
+            keras_source.build(source, *keras_source.flags(**hints), y=targets_of(data))
             if keras_source.is_keras_model(source)
             else zoo.load(source, seed)
         )

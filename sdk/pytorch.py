@@ -21,14 +21,14 @@ def from_torch(
     y: Any = None,
     *,
     batch: int | None = None,
-    task: str = "",
+    objective: str = "",
     class_names: Sequence[str] = (),
     name: str = "",
     send_base: bool = False,
 ) -> Run:
     """Return a PyTorch module as an untrained run, for `simulate`, `Run.save` or `Fleet.publish`.
 
-    See docs/how-to/pytorch.md for the tasks and losses.
+    See docs/how-to/pytorch.md for the objectives and losses.
 
     Args:
         module: A ``torch.nn.Module`` whose trainable parameters are float32. It is not changed.
@@ -37,7 +37,7 @@ def from_torch(
             The examples determine shapes and dtypes, and are not stored.
         y: Their targets. Omit them for an autoencoder or a causal language model.
         batch: The number of examples in a training step. Defaults to that of a ``DataLoader``, or else to 32.
-        task: ``classification``, ``multi_label``, ``regression``, ``reconstruction`` or ``custom``. By default, it
+        objective: ``classification``, ``multi_label``, ``regression``, ``reconstruction`` or ``custom``. By default, it
             follows from the targets.
         class_names: The name of each class. Defaults to the sorted labels, if these are strings and cover all classes.
         name: The model's name. Defaults to the name of the module's class.
@@ -49,10 +49,11 @@ def from_torch(
     """
     if not is_module(module):
         raise ConfigError(f"expected a torch.nn.Module, got {type(module).__name__}")
-    if task and task not in (tasks := [each for each in Task if each is not Task.NONE]):
-        raise ConfigError(f"there is no task {task!r}. Use one of: {', '.join(tasks)}")
+    known = [each for each in Task if each is not Task.NONE]
+    if objective and objective not in known:
+        raise ConfigError(f"there is no objective {objective!r}. Use one of: {', '.join(known)}")
     source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
-    batch, chosen = batch_size_of(x) if batch is None else batch, Task(task) if task else None
+    batch, chosen = batch_size_of(x) if batch is None else batch, Task(objective) if objective else None
     return build(module, source, batch=batch, task=chosen, class_names=class_names, name=name, send_base=send_base)
 
 

@@ -23,7 +23,7 @@ _KNOWN: Final = sorted(_TABLE_OF.keys() | {each.name for each in fields(RoundCon
 _BUILT_IN: Final = "It is part of the model. Pass it to fleetfed.build(model, …), and use the result as the model"
 _ELSEWHERE: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
-    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "task", "frozen"), _BUILT_IN),
+    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "objective", "frozen"), _BUILT_IN),
     **dict.fromkeys(("input_range", "label_file", "examples", "rehearse"), _BUILT_IN),
     **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
     "checkpoint": "A running fleet resumes automatically after a crash",
@@ -44,8 +44,6 @@ def rounds_table(rounds: int, settings: Mapping[str, Any], **named: Any) -> dict
     for name in settings:
         if name in _ELSEWHERE:
             raise ConfigError(f"`{name}` cannot be set here. {_ELSEWHERE[name]}")
-        if name in _TABLES and not isinstance(settings[name], Mapping | None):
-            raise ConfigError(f"`{name}` must be a dictionary of settings, got {settings[name]!r}")
         if name not in _KNOWN:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"Did you mean {close[0]}?" if close else f"Valid settings: {', '.join(_KNOWN)}"
@@ -65,11 +63,19 @@ def nest(settings: Mapping[str, Any]) -> dict[str, Any]:
 
     >>> nest({"rounds": 3, "fraction": 0.5})
     {'rounds': 3, 'selection': {'fraction': 0.5}}
+
+    Raises:
+        ConfigError: one of those tables is not a dictionary.
     """
-    table = {name: value for name, value in settings.items() if name not in _TABLE_OF}
-    for name, value in settings.items():
-        if home := _TABLE_OF.get(name):
-            table[home] = {**table.get(home, {}), name: value}
+    for name in _TABLES:
+        if not isinstance(settings.get(name, {}), Mapping):
+            raise ConfigError(f"`{name}` must be a dictionary of settings, got {settings[name]!r}")
+    # `epsilon` stays, and is rejected later. A user who means the privacy budget must not set Adam's.
+    moved = [name for name in settings if name in _TABLE_OF and name not in _ELSEWHERE]
+    table = {name: value for name, value in settings.items() if name not in moved}
+    for name in moved:
+        home = _TABLE_OF[name]
+        table[home] = {**table.get(home, {}), name: settings[name]}
     return table
 
 

@@ -15,8 +15,8 @@
 
     - name: Renew it, or list the keys that must run `fleetfed keys sign`
       fleetfed.fleet.operator:
-        argv: [keys, renew]
-      when: rotate_status.json.roles | selectattr('warning', 'search', 'keys renew') | length > 0
+        argv: [keys, renew-metadata]
+      when: rotate_status.json.roles | selectattr('warning', 'search', 'keys renew-metadata') | length > 0
 
     - name: Publish it
       fleetfed.fleet.operator:

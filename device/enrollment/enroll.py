@@ -121,7 +121,7 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     if not identity.issuer_key:
         raise ConfigError(
             f"the identity in {directory} was issued directly by the authority, not through enrollment. Renew it "
-            "with `fleetfed keys extend`"
+            "with `fleetfed keys renew-certificates`"
         )
     config = EnrollmentConfig.load(directory)
     hardware = config.hardware or hardware_name(directory.parent)

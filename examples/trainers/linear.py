@@ -3,7 +3,7 @@
 Make the first weights and a model of them, on any machine::
 
     python linear.py                                             # writes linear.npz
-    fleetfed model import linear.npz --classes 10                # writes models/linear.safetensors and its card
+    fleetfed model build linear.npz --classes 10                # writes models/linear.safetensors and its card
 
 On each device, in ``device.toml``, with this file beside it::
 

@@ -3,7 +3,7 @@
 ::
 
     python sklearn_net.py                                        # writes sklearn_net.npz
-    fleetfed model import sklearn_net.npz --classes 10
+    fleetfed model build sklearn_net.npz --classes 10
 """
 
 from pathlib import Path

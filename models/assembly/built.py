@@ -58,8 +58,8 @@ class BuiltModel:
     notes: tuple[str, ...] = ()
 
     def save(self, directory: Path) -> Path:
-        """Write ``NAME.tflite`` and ``NAME.card`` to a directory, and return the path of the former."""
-        path = directory / f"{self.card.name}.tflite"
+        """Write the model and its card to a directory, and return the path of the former."""
+        path = directory / f"{self.card.name}{self.card.suffix}"
         write_atomic(path, self.data)
         write_atomic(path.with_suffix(".card"), self.card.encode())
         return path

@@ -68,7 +68,7 @@ def build(
     name: str = "",
     class_names: Sequence[str] = (),
     loss: Any = None,
-    task: str = "",
+    objective: str = "",
     y: Any = None,
     target_shape: Sequence[int] | None = None,
     clip: bool = False,
@@ -89,7 +89,7 @@ def build(
         name: the model's name in cards and topics; the Keras model's own where empty.
         class_names: one per class, or none.
         loss: a Keras loss or its name; what the model was compiled with where None. See `losses` for the rules.
-        task: what the model learns (`Task`, or ``forecast``), if the loss does not determine it.
+        objective: what the model learns (`Task`, or ``forecast``), if the loss does not determine it.
         y: targets of some examples, which show their shape and kind; an empty array if the data has none.
         target_shape: the shape of one example's target, for a custom loss if there is no ``y``.
         clip: whether plans may clip gradients. It costs a little at each step.
@@ -122,7 +122,7 @@ def build(
     check_options(batch, frozen, input_range)
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
-    hints = {"loss": loss, "task": task, "y": y, "target_shape": target_shape}
+    hints = {"loss": loss, "objective": objective, "y": y, "target_shape": target_shape}
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model), ExitStack() as stack:
         programs = trace_model(model, batch=batch, **hints)
         if standardization := choose_standardization(programs, standardize):

@@ -49,7 +49,7 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
-        loss, hints: ``loss``, ``task``, ``y`` and ``target_shape``, as in `fleetfed.models.builder.build`.
+        loss, hints: ``loss``, ``objective``, ``y`` and ``target_shape``, as in `fleetfed.models.builder.build`.
 
     Raises:
         ConfigError: the source cannot be loaded, or is a forecaster that cannot predict a change.
@@ -112,7 +112,7 @@ def _interface_facts(inputs: Sequence[Input], outputs: Sequence[Output]) -> dict
         return {each.name: value for each, value in zip(outputs, values, strict=True)}
 
     return {
-        "task": by_output(tasks),
+        "objective": by_output(tasks),
         "loss": by_output([each.loss for each in outputs]),
         "metric": str(metric_of(outputs)),
         "inputs": {each.name: f"{each.dtype} {each.shape}" for each in inputs},

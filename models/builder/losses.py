@@ -104,7 +104,7 @@ class Hints:
     """What the user specifies in addition to the model; see `fleetfed.models.builder.build`."""
 
     loss: Any = None
-    task: str = ""
+    objective: str = ""
     y: Any = None
     target_shape: tuple[int, ...] | None = None
     std: Any = None
@@ -126,11 +126,13 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
     if hints.loss is None and type(model).train_step is not keras.Model.train_step:
         instead = "move its loss into compute_loss or add_loss, or specify a loss, for example --loss mse"
         raise _problem(model, "the model has a custom train_step, which devices cannot run", instead)
-    if hints.task and hints.task not in _TASKS:
-        raise _problem(model, f"unknown task {hints.task!r}", f"use one of {', '.join(_TASKS)}")
-    if len(names) > 1 and (hints.task or hints.target_shape):
+    if hints.objective and hints.objective not in _TASKS:
+        raise _problem(model, f"unknown objective {hints.objective!r}", f"use one of {', '.join(_TASKS)}")
+    if len(names) > 1 and (hints.objective or hints.target_shape):
         instead = "omit them, and pass examples with --data (y= in Python)"
-        raise _problem(model, f"--task and --target-shape apply to one output, but the model has {len(names)}", instead)
+        raise _problem(
+            model, f"--objective and --target-shape apply to one output, but the model has {len(names)}", instead
+        )
     overridden = hints.loss is None and type(model).compute_loss is not keras.Model.compute_loss
     # Keras's public get_compile_config() fails for a custom loss without get_config(), so it cannot give the weights.
     compiled = getattr(model, "_compile_loss", None)
@@ -207,7 +209,7 @@ def _loss_of_ending(interface: Interface, ending: Ending, shape: tuple[int, ...]
         return "binary_crossentropy"
     raise _problem(
         interface.model,
-        "the model was not compiled, and its task cannot be inferred from its output",
+        "the model was not compiled, and its objective cannot be inferred from its output",
         "compile the model, or specify a loss. Use --loss mse for regression, or --loss "
         "sparse_categorical_crossentropy for a classifier that ends in a softmax. In Python, pass loss='mse', or "
         "loss=keras.losses.SparseCategoricalCrossentropy(from_logits=True) for a classifier without a softmax",
@@ -243,15 +245,15 @@ def _candidates(
 ) -> Iterator[Head]:
     """Yield the head with each form of targets that its loss may take, the likeliest first."""
     model, output, shape = interface.model, head.output, head.output.shape
-    if hints.task == _FORECAST:
+    if hints.objective == _FORECAST:
         _check_forecaster(interface, output)
         yield replace(head, output=replace(output, task=Task.REGRESSION, forecasts=True))
         return
     same = [each.shape for each in interface.inputs] == [shape] and math.prod(shape) > 1
-    if hints.task == Task.RECONSTRUCTION and not same:
-        instead = "omit --task (task= in Python)"
+    if hints.objective == Task.RECONSTRUCTION and not same:
+        instead = "omit --objective (objective= in Python)"
         raise _problem(model, "reconstruction requires an output with the same shape as the input", instead)
-    task = Task(hints.task) if hints.task else _task(output, ending, hints, same=same)
+    task = Task(hints.objective) if hints.objective else _task(output, ending, hints, same=same)
     if task in _CLASSES:
         if not shape:
             raise _problem(model, "the classifier's output has no class axis", "end the model with a Dense layer")
@@ -266,9 +268,9 @@ def _candidates(
         indices = output.loss in _NUMBERED or (output.custom_loss and np.ndim(hints.y) == len(shape))
         for one_hot in (not indices, indices):
             yield replace(head, output=classifier, one_hot=one_hot)
-        if hints.task or not output.custom_loss:
+        if hints.objective or not output.custom_loss:
             return
-    unknown = same and hints.y is None and not (hints.task or hints.target_shape) and output.name == "y"
+    unknown = same and hints.y is None and not (hints.objective or hints.target_shape) and output.name == "y"
     if task in (*_CLASSES, Task.CUSTOM):
         given = hints.target_shape or (hints.y.shape[1:] if np.size(hints.y) and hints.y is not None else None)
         # Keras adds a last axis of size 1 to the target if the output has it.
@@ -285,7 +287,7 @@ def _check_forecaster(interface: Interface, output: Output) -> None:
         raise _problem(
             interface.model,
             f"a forecaster must return rows of its input, but the model takes {shapes} and returns {output.shape}",
-            "take (window, channels) and return (channels,) or (steps, channels), or use --task regression",
+            "take (window, channels) and return (channels,) or (steps, channels), or use --objective regression",
         )
 
 

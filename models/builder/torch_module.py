@@ -212,7 +212,7 @@ def _describe_output(
     task = task or _guess_task(shape, y, has_loss=custom is not None)
     autoencodes = task is Task.CUSTOM and not y.size
     if task is Task.CUSTOM and custom is None:
-        raise ConfigError("the task `custom` needs a module with an attribute `loss`")
+        raise ConfigError("the objective `custom` needs a module with an attribute `loss`")
     if task is Task.RECONSTRUCTION and [each.shape for each in inputs] != [shape]:
         raise ConfigError(
             f"the examples have no targets, and the output's shape {shape} is not the input's. Pass (x, y)"

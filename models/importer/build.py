@@ -79,7 +79,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     ends = described.outputs(network)
     layers = find_layers(network)[-options.last_layers :]
     if not layers:
-        raise ConfigError("it has no weights to train. Choose a later tensor with --output")
+        raise ConfigError("it has no weights to train. Choose a later tensor with --output-tensor")
     is_fine_tuned = len(layers) > 1 and is_trained
     new_tensors = range(len(original.tensors), len(network.tensors))
     gains = dict.fromkeys(new_tensors, _NEW_HEAD_GAIN if is_fine_tuned else 1.0)
@@ -175,12 +175,12 @@ def _run(data: bytes, network: Network, examples: Sequence[Sequence[Array]]) -> 
 
 def _with_head(network: Network, options: ImportOptions) -> Network:
     if options.classes:
-        return head.with_new_head(network, options.classes, multi_label=options.task == Task.MULTI_LABEL)
+        return head.with_new_head(network, options.classes, multi_label=options.objective == Task.MULTI_LABEL)
     if options.add_classes:
         if _is_autoencoder(network, options):
             raise ConfigError(
                 "its output has the shape of its input, so it looks like an autoencoder, which has no classes. "
-                "Use --classes for a new head, or --task if the output does hold one score per class"
+                "Use --classes for a new head, or --objective if the output does hold one score per class"
             )
         return head.with_added_classes(network, options.add_classes)
     return network
@@ -189,7 +189,7 @@ def _with_head(network: Network, options: ImportOptions) -> Network:
 def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
     if options.card is not None and options.card.classes:
         return False
-    return any(end.output.autoencodes for end in describe_outputs(network, options.task, None))
+    return any(end.output.autoencodes for end in describe_outputs(network, options.objective, None))
 
 
 def _write(program: Program, original: bytes, options: ImportOptions, rate: float) -> tuple[bytes, ModelCard]:

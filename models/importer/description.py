@@ -64,7 +64,7 @@ class Description:
     def outputs(self, network: Network) -> list[End]:
         """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
         options, card = self._options, self._options.card
-        task, names = options.task, tuple(options.class_names)
+        task, names = options.objective, tuple(options.class_names)
         keeps_outputs = not (options.has_new_head or options.outputs)
         if card is not None and len(card.outputs) == 1 and card.classes and keeps_outputs:
             task, names = task or card.task, names or card.class_names

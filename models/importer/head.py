@@ -58,7 +58,9 @@ def with_added_classes(network: Network, count: int) -> Network:
 def _without_squash(network: Network) -> tuple[Network, str]:
     """Return the network up to its logits, and the kind of the operator that followed them."""
     if len(network.outputs) > 1:
-        raise ConfigError(f"a new head needs a single output. Choose among {', '.join(network.outputs)} with --output")
+        raise ConfigError(
+            f"a new head needs a single output. Choose among {', '.join(network.outputs)} with --output-tensor"
+        )
     (output,) = network.outputs.values()
     last = last_operator(network, output)
     if last is None or last.kind not in SQUASHES:

@@ -111,7 +111,9 @@ def _describe_output(network: Network, name: str, tensor: int, task: str, y: Any
     shape = example_shape(network.tensors[tensor].shape)
     last = last_operator(network, tensor)
     if last is None or not network.tensors[tensor].is_real:
-        raise ConfigError(f"output {network.tensors[tensor].name!r} holds no scores. Choose another with --output")
+        raise ConfigError(
+            f"output {network.tensors[tensor].name!r} holds no scores. Choose another with --output-tensor"
+        )
     squash = last.kind if last.kind in SQUASHES else ""
     if "SOFTMAX" in squash and network.tensors[last.outputs[0]].shape[-1] != shape[-1]:
         squash = ""
@@ -119,7 +121,7 @@ def _describe_output(network: Network, name: str, tensor: int, task: str, y: Any
     mirrors_input = input_shapes == [shape] and math.prod(shape) > 1
     chosen = Task(task) if task else _infer_task(shape, squash, y, mirrors_input)
     if chosen is Task.RECONSTRUCTION and not mirrors_input:
-        raise ConfigError("reconstruction requires an output with the same shape as the input. Omit --task")
+        raise ConfigError("reconstruction requires an output with the same shape as the input. Omit --objective")
     if chosen in (Task.REGRESSION, Task.RECONSTRUCTION):
         autoencodes = mirrors_input and y is None and not task and name == "y"
         output = Output(name=name, shape=shape, task=chosen, loss="mean_squared_error", autoencodes=autoencodes)

@@ -46,10 +46,10 @@ def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, o
         output, stored = end.output, network.tensors[end.tensor]
         if output.autoencodes:
             yield f"Output {output.name} learns as an autoencoder, or as a regression if the data has targets."
-        elif output.task is Task.REGRESSION and not options.task:
-            yield f"Output {output.name} learns as a regression. If it holds class scores, set --task classification."
-        elif not options.task:
-            yield f"Output {output.name} has the task {output.task}. To change that, set --task."
+        elif output.task is Task.REGRESSION and not options.objective:
+            yield f"Output {output.name} learns as a regression. For class scores, set --objective classification."
+        elif not options.objective:
+            yield f"Output {output.name} has the objective {output.task}. To change that, set --objective."
         last = last_operator(network, end.tensor)
         if not output.classes and last is not None and network.tensors[last.outputs[0]].grid is not None:
             low, high = network.tensors[last.outputs[0]].limits

@@ -32,7 +32,7 @@ class ImportOptions:
         outputs: the tensors to train up to, by name or number; empty for the file's outputs.
         card: the card of an inference-only export, whose descriptions of inputs and classes are kept; or None.
         batch: the examples of a training step; 0 for the default.
-        name, class_names, task, y, clip, frozen, input_range, input_unit, columns: as for
+        name, class_names, objective, y, clip, frozen, input_range, input_unit, columns: as for
             `fleetfed.models.builder.build`.
 
     Raises:
@@ -51,7 +51,7 @@ class ImportOptions:
     card: ModelCard | None = None
     batch: int = 0
     class_names: Sequence[str] = ()
-    task: str = ""
+    objective: str = ""
     y: Any = None
     clip: bool = False
     frozen: str = "float32"
@@ -61,8 +61,8 @@ class ImportOptions:
 
     def __post_init__(self) -> None:
         check_options(self.batch or DEFAULT_BATCH, self.frozen, self.input_range)
-        if self.task and self.task not in _TASKS:
-            raise ConfigError(f"`task` must be one of {', '.join(_TASKS)}, not {self.task!r}")
+        if self.objective and self.objective not in _TASKS:
+            raise ConfigError(f"`objective` must be one of {', '.join(_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:
             raise ConfigError(f"`last_layers` must not be negative, got {self.last_layers}")
         if self.classes and not 2 <= self.classes <= _MOST_CLASSES:
@@ -75,8 +75,8 @@ class ImportOptions:
             raise ConfigError("`rehearse` needs `examples`. Pass inputs like the model's original training data")
         if self.rehearse and self.classes:
             raise ConfigError("`classes` replaces the head, so the original's answers do not apply. Omit `rehearse`")
-        if self.has_new_head and self.task in (Task.REGRESSION, Task.RECONSTRUCTION):
-            raise ConfigError(f"a head with classes cannot have the task {self.task}. Omit `task`")
+        if self.has_new_head and self.objective in (Task.REGRESSION, Task.RECONSTRUCTION):
+            raise ConfigError(f"a head with classes cannot have the objective {self.objective}. Omit `objective`")
 
     @property
     def has_new_head(self) -> bool:

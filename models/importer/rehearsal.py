@@ -44,7 +44,7 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
     if not card.can_rehearse:
         raise ConfigError(
             "rehearsal needs a classifier or an object detector with one input, one output and a batch of at least 2. "
-            "Omit --rehearse, or set --task classification if the output holds class scores"
+            "Omit --rehearse, or set --objective classification if the output holds class scores"
         )
     x = examples.x if examples.x.dtype == np.uint8 else examples.x.astype(card.inputs[0].dtype)
     example_bytes = x[0].nbytes + 4 * math.prod(card.output.rehearsed_shape)

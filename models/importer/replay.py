@@ -99,7 +99,7 @@ class Replay:
         except ValueError as error:
             raise ConfigError(
                 f"{self._network.describe(node)} is not supported, because {error}. Train the model up to an earlier "
-                f"tensor with --output, such as {node.inputs[0]}"
+                f"tensor with --output-tensor, such as {node.inputs[0]}"
             ) from error
 
     def _operands(self, node: Node) -> list[Tensor | None]:

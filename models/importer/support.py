@@ -54,7 +54,7 @@ def find_problems(network: Network, *, has_decoder: bool = False) -> list[Proble
     if not has_decoder and (kind := name_object_detector(network)):
         instead = (
             "use an SSD that ends in TFLite_Detection_PostProcess, or a YOLOv8. To reuse this file's "
-            "backbone for a classifier, pass --output and --classes"
+            "backbone for a classifier, pass --output-tensor and --classes"
         )
         return [Problem(f"it is an object detector ({kind}) whose boxes FleetFed cannot decode", instead)]
     problems = list(_interface_problems(network))
@@ -104,13 +104,13 @@ def _operator_problem(network: Network, node: Node) -> Problem:
     what = f"{place} is a custom operator" if node.is_custom else f"{place} is not supported"
     candidates = _list_candidates(network)
     if candidates:
-        return Problem(what, f"train the model up to an earlier tensor with --output, such as {candidates}")
+        return Problem(what, f"train the model up to an earlier tensor with --output-tensor, such as {candidates}")
     return Problem(what, "convert the model without it, and do this step in the devices' data.processing")
 
 
 def _interface_problems(network: Network) -> Iterator[Problem]:
     if not network.inputs:
-        yield Problem("its output does not depend on an input", "choose another tensor with --output")
+        yield Problem("its output does not depend on an input", "choose another tensor with --output-tensor")
     for name, number in network.inputs.items():
         tensor = network.tensors[number]
         if tensor.is_resizable:

@@ -110,7 +110,7 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
             if not error <= limit:
                 raise ConfigError(
                     f"{network.describe(node)} differs from the original by {error:.2g}, but the limit is "
-                    f"{limit:.2g}. {_BUG}, or train up to an earlier tensor with --output"
+                    f"{limit:.2g}. {_BUG}, or train up to an earlier tensor with --output-tensor"
                 )
 
 

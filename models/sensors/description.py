@@ -117,7 +117,7 @@ def _build_own(description: Description, path: Path) -> BuiltModel:
     if tflite_source.is_tflite(source):
         file = path.parent / source
         is_classifier = description.classes and tflite_source.is_ordinary(file)
-        return tflite_source.build(file, task="classification" if is_classifier else "")
+        return tflite_source.build(file, objective="classification" if is_classifier else "")
     if not keras_source.is_keras_model(source):
         choices = f"{', '.join(BUILT_IN)}, a .tflite or .keras file, or file.py:function"
         raise ConfigError(f"{path}: `model` is {source!r}, but must be {choices}")
@@ -133,7 +133,7 @@ def _build_own(description: Description, path: Path) -> BuiltModel:
     with tempfile.NamedTemporaryFile("w", suffix=".json") as scales:
         json.dump(statistics, scales)
         scales.flush()
-        return keras_source.build(source, "--task=forecast", f"--standardize={scales.name}")
+        return keras_source.build(source, "--objective=forecast", f"--standardize={scales.name}")
 
 
 def _describe(card: ModelCard, description: Description) -> ModelCard:

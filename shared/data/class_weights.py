@@ -37,7 +37,7 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
         if output.task is Task.CLASSIFICATION:
             found = "a loss that combines many labels"
         else:
-            found = f"the task {output.task}"
+            found = f"the objective {output.task}"
         raise ConfigError(
             f"training.class_weight needs one class for each value of the loss, but model {card.name} has {found}. "
             "Remove the setting, or put sample weights into the data"

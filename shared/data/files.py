@@ -501,7 +501,7 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
 @contextmanager
 def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[_Rows]:
     with text_of(path) as text:
-        remedy = "set `label` to the name of the label column (--label in `fleetfed quickstart`)"
+        remedy = "set `label` to the name of the label column (--label-column on the command line)"
         table = TextTable(str(path), text, key=config.label_columns[0], remedy=remedy, needed=targets.needed)
         yield _Rows(table, config, targets)
 

@@ -194,7 +194,7 @@ class Targets:
             message = (
                 f"{where}: the data has targets with the shape of the model's output, but the model is an autoencoder"
             )
-            remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
+            remedy = "omit the targets if they equal the inputs, or build the model with --objective regression"
             raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
         self.notes.append(UNUSED_LABELS)
         return False

@@ -34,7 +34,9 @@ _OFTEN: Final = 4
 _SHORT: Final = 90.0
 """So many connections in a row that end within so many seconds make another program suspect. Mosquitto 2.0.11 does not
 say that a session was taken over, nor can any MQTT 3.1.1 broker."""
-_RENEW: Final = "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys extend` otherwise"
+_RENEW: Final = (
+    "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys renew-certificates` otherwise"
+)
 
 
 def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:

@@ -45,7 +45,7 @@ class Expiry:
         """The command that postpones it."""
         if self.listener:
             return f"fleetfed keys add-ca {self.name} --listener {self.listener} --chain FILE --crl FILE"
-        return f"fleetfed keys extend {self.name}"
+        return f"fleetfed keys renew-certificates {self.name}"
 
     def warning(self, now: int) -> str:
         """Return what expires, when, and what to do."""

@@ -164,8 +164,8 @@ def _warning(role: str, left: int) -> str:
     if left > WARN_BEFORE[role]:
         return ""
     remedy = {
-        "root": "run `fleetfed keys renew`",
-        "targets": "run `fleetfed keys renew`",
+        "root": "run `fleetfed keys renew-metadata`",
+        "targets": "run `fleetfed keys renew-metadata`",
     }.get(role, "check that the coordinator is running and that the broker delivers its messages")
     days = (
         f"expires in {left / DAY:.1f} days"

@@ -56,7 +56,7 @@ def test_command_tree_matches_the_expected_commands() -> None:
             "status",
             "watch",
         },
-        "model": {"build", "check", "import", "publish", "list", "show", "metrics", "rollback", "export"},
+        "model": {"build", "check", "publish", "list", "show", "metrics", "rollback", "export"},
         "fleet": {"list", "show", "devices", "quarantine", "unquarantine", "withdraw"},
         "privacy": {"plan", "explain"},
         "keys": {
@@ -64,12 +64,12 @@ def test_command_tree_matches_the_expected_commands() -> None:
             "issue",
             "list",
             "crl",
-            "extend",
+            "renew-certificates",
             "add-ca",
             "passphrase",
             "policy",
             "sign",
-            "renew",
+            "renew-metadata",
             "rotate",
             "publish",
             "status",
@@ -157,3 +157,21 @@ def test_help_groups_the_commands_and_shows_how_to_add_a_device() -> None:
     text = CliRunner().invoke(cli, ["--help"]).output
     assert [line for line in text.splitlines() if line[:1].isalpha()][2:] == ["Try:", "Set up:", "Train:", "Operate:"]
     assert "fleetfed invite device" in text
+
+
+def test_an_option_is_a_flag_in_every_command_or_in_none() -> None:
+    kinds: dict[str, set[bool]] = {}
+    for path in LEAVES:
+        for option in ALL[path].params:
+            if isinstance(option, click.Option):
+                kinds.setdefault(option.opts[0], set()).add(option.is_flag)
+    assert not [name for name, found in kinds.items() if len(found) > 1]
+
+
+def test_commands_that_train_share_their_options() -> None:
+    def options(*path: str) -> set[str]:
+        return {each.opts[0] for each in ALL[path].params}
+
+    local = options("simulate") & options("quickstart")
+    assert {"--label-column", "--ignore", "--loss", "--objective", "--compare", "--alpha"} <= local
+    assert {"--epochs", "--lr", "--fraction", "--mode", "--set"} <= local & options("demo") & options("round", "start")

@@ -82,8 +82,8 @@ def test_a_wrong_broker_file_is_a_configuration_error(tmp_path: Path, capsys: py
         ("", "either --keys or --inventory"),
         ("--keys k --inventory /dev/null", "either --keys or --inventory"),
         ("--keys k --config c --identity i", "either --config or --identity"),
-        ("--keys k --for nats --open", "--open is not supported for nats"),
-        ("--keys k --open --exact", "mutually exclusive"),
+        ("--keys k --for nats --any-device", "--any-device is not supported for nats"),
+        ("--keys k --any-device --exact", "mutually exclusive"),
     ],
 )
 def test_conflicting_render_options_fail_and_write_nothing(

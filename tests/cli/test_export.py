@@ -88,7 +88,7 @@ def test_export_with_after_option_writes_a_small_matching_patch(directory, capsy
 
 def test_export_of_weights_only_model_fails_and_suggests_trainable(directory, capsys):
     np.savez("weights.npz", kernel=np.ones((4, 3), np.float32))
-    assert run(["model", "import", "weights.npz", "--name", "prices"]) == 0
+    assert run(["model", "build", "weights.npz", "--name", "prices"]) == 0
     assert run(["model", "export", "models/prices.safetensors", "--out", "prices.tflite"]) == 2
     assert "--trainable" in capsys.readouterr().err
 

@@ -169,7 +169,7 @@ def test_line_of_a_device_is_short_enough_to_paste(hub: JoinedHub) -> None:
 
 
 def test_device_pins_the_owners_latest_root_and_a_new_hub_gets_the_moves(hub: JoinedHub) -> None:
-    hub.run("keys renew")
+    hub.run("keys renew-metadata")
     hub.run(f"join {hub.invite('--id d-1')} --dir d")
     assert Identity.load(Path("d/device/identity")).root == owners_of(Keyring.load(Path("keys"))).roots[1]
     hub.run("invite gateway --site north")

@@ -33,12 +33,12 @@ def test_init_rejects_an_unsatisfiable_key_threshold(
 
 
 def test_status_reflects_key_renewal_and_rotation(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(capsys, "keys", "renew", "targets", "--days", 10, "--dir", keys)[1]["active"]
+    assert call(capsys, "keys", "renew-metadata", "targets", "--days", 10, "--dir", keys)[1]["active"]
     code, answer = call(capsys, "keys", "status", "--dir", keys)
     assert (code, answer["soon"]) == (1, True), "ten days are soon"
-    assert call(capsys, "keys", "renew", "targets", "--dir", keys)[1]["active"]
-    assert call(capsys, "keys", "renew", "root", "--dir", keys)[1]["active"]
-    code, answer = call(capsys, "keys", "rotate", "root", "--replace", "root-2", "--dir", keys)
+    assert call(capsys, "keys", "renew-metadata", "targets", "--dir", keys)[1]["active"]
+    assert call(capsys, "keys", "renew-metadata", "root", "--dir", keys)[1]["active"]
+    code, answer = call(capsys, "keys", "rotate", "root", "--old-key", "root-2", "--dir", keys)
     assert answer["new_keys"].endswith("root-2.3.key")
     code, answer = call(capsys, "keys", "rotate", "timestamp", "--dir", keys)
     assert answer["active"]
@@ -51,7 +51,7 @@ def test_status_reflects_key_renewal_and_rotation(keys: Path, capsys: pytest.Cap
 
 
 def test_invalid_rotate_or_sign_arguments_are_rejected(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    code, answer = call(capsys, "keys", "rotate", "targets", "--replace", "nobody", "--dir", keys)
+    code, answer = call(capsys, "keys", "rotate", "targets", "--old-key", "nobody", "--dir", keys)
     assert code == 2
     assert "targets-1" in answer["detail"]
     assert run(["keys", "sign", "--discard", "--export", "x", "--dir", str(keys)]) == 2
@@ -61,7 +61,7 @@ def test_invalid_rotate_or_sign_arguments_are_rejected(keys: Path, capsys: pytes
 
 def test_sign_with_discard_drops_staged_metadata(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     vault(keys)
-    call(capsys, "keys", "renew", "targets", "--dir", keys)
+    call(capsys, "keys", "renew-metadata", "targets", "--dir", keys)
     assert call(capsys, "keys", "sign", "--discard", "--dir", keys)[0] == 0
     assert call(capsys, "keys", "status", "--dir", keys)[0] == 0
 
@@ -107,7 +107,7 @@ def printed(capsys: pytest.CaptureFixture[str], *arguments: object) -> str:
 
 def test_each_step_of_offline_signing_names_the_next(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     away, request = vault(keys), keys.parent / "next.json"
-    assert run(["keys", "renew", "targets", "--dir", str(keys)]) == 1
+    assert run(["keys", "renew-metadata", "targets", "--dir", str(keys)]) == 1
     text = capsys.readouterr().out
     assert "targets needs 2 more of these keys" in text
     assert "Next: fleetfed keys sign" in text
@@ -126,7 +126,7 @@ def test_only_a_new_online_key_must_be_copied_to_the_coordinator(
     keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert "trust/ in the coordinator's identity directory" in printed(capsys, "rotate", "snapshot", "--dir", keys)
-    text = printed(capsys, "rotate", "targets", "--replace", "targets-1", "--dir", keys)
+    text = printed(capsys, "rotate", "targets", "--old-key", "targets-1", "--dir", keys)
     assert "Fully signed" in text
     assert "identity directory" not in text
 
@@ -154,7 +154,7 @@ def test_unsigned_change_stays_staged_after_retry_and_renewal(
     staged = contents(keys)
     monkeypatch.setattr(keys_trust, "unix_ms", lambda: unix_ms() + 7 * DAY)
     assert run(["keys", *line.split(), *where]) != 0
-    assert run(["keys", "renew", "root" if "root" in line else "targets", *where]) == 1
+    assert run(["keys", "renew-metadata", "root" if "root" in line else "targets", *where]) == 1
     assert contents(keys) == staged
 
 
@@ -166,7 +166,7 @@ def test_a_renewal_replaces_staged_metadata_that_has_expired(keys: Path) -> None
 
 def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:
     away = vault(keys)
-    run(["keys", "renew", "targets", "--dir", str(keys)])
+    run(["keys", "renew-metadata", "targets", "--dir", str(keys)])
     sign = "keys", "sign", "--dir", str(keys), "--key"
     assert [run([*sign, f"{away}/{name}.key"]) for name in ("root-1", "targets-1", "targets-2")] == [1, 0, 0]
 

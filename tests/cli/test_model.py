@@ -31,7 +31,7 @@ def test_model_check_reports_task_loss_and_parameter_counts(capsys):
     assert run(["model", "check", "nets.py:prices", "--loss", "mse", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert said["problems"] == []
-    assert (said["task"], said["loss"], said["metric"]) == ("regression", "mean_squared_error", "error")
+    assert (said["objective"], said["loss"], said["metric"]) == ("regression", "mean_squared_error", "error")
     assert (said["trained"], said["statistics"], said["frozen"]) == (8 + 8 + 8 + 1, 16, 5 * 8 + 8)
     assert said["weights_bytes"] == 4 * (25 + 16 + 48)
 

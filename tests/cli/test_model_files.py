@@ -77,8 +77,8 @@ def test_check_lists_the_problem_of_an_ordinary_file(capsys) -> None:
     Path("detector.tflite").write_bytes(encode(with_custom_operator(perceptron(6, 4), "Decode").model))
     code, said = call(capsys, "model", "check", "detector.tflite")
     assert (code, "Decode" in said["problems"][0]["what"]) == (2, True)
-    code, said = call(capsys, "model", "check", "detector.tflite", "--output", 3)
-    assert (code, said["task"], said["trained"]) == (0, "regression", 28)
+    code, said = call(capsys, "model", "check", "detector.tflite", "--output-tensor", 3)
+    assert (code, said["objective"], said["trained"]) == (0, "regression", 28)
 
 
 def test_options_for_the_other_kind_of_model_are_rejected(capsys) -> None:

@@ -100,7 +100,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secure"])
 def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
-    for arguments in (("digits", "recordings", "--privacy", privacy), ()):
+    for arguments in (("digits", "recordings", "--mode", privacy), ()):
         done = fleetfed(directory, "quickstart", *arguments, "--rounds", "1")
         assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-1].split()[:4:3] == ["2", "2"], "round 2 has both devices"

@@ -8,6 +8,7 @@ import pytest
 from fleetfed_testing.replies import reply, reply_table
 
 from fleetfed.cli import output, round
+from fleetfed.cli.training_options import with_assignments
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import RoundRow, RoundStatus
 from fleetfed.shared.wire.messages import MissingAnswer, Status
@@ -95,8 +96,8 @@ def test_identical_consecutive_aborts_are_reported_once(capsys: pytest.CaptureFi
 )
 def test_numeric_label_value_is_parsed_as_a_string(text: str) -> None:
     arguments: dict[str, Any] = {}
-    round.add_setting(arguments, text)
-    round.add_setting(arguments, "training.epochs=3")
+    with_assignments(arguments, [text])
+    with_assignments(arguments, ["training.epochs=3"])
     assert arguments == {"selection": {"labels": {"floor": "3"}}, "training": {"epochs": 3}}
 
 
@@ -114,7 +115,7 @@ def test_status_line_names_absent_members_only_after_an_abort() -> None:
 
 def test_setting_a_whole_table_keeps_the_values_of_other_options() -> None:
     arguments = {"aggregation": {"minimum_cohort": 20}}
-    round.add_setting(arguments, "aggregation={weight_cap=1}")
+    with_assignments(arguments, ["aggregation={weight_cap=1}"])
     assert arguments == {"aggregation": {"minimum_cohort": 20, "weight_cap": 1}}
 
 

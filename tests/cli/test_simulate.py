@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.deployed import imported, perceptron
 from fleetfed_testing.simulated_digits import X, Y
 
 from fleetfed.cli import app
@@ -40,3 +41,18 @@ def test_partition_options_are_rejected_for_a_data_directory(
 ) -> None:
     assert app.run(["simulate", "digits", str(tmp_path), option, "10" if option == "--devices" else "iid"]) == 2
     assert f"{option} applies only to a single data file" in capsys.readouterr().err
+
+
+def test_a_table_trains_by_its_label_column_and_is_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    model = imported(perceptron(2, 1), objective="regression").save(tmp_path)
+    rows = np.random.default_rng(1).normal(size=(100, 4))
+    np.savetxt(tmp_path / "log.csv", rows, delimiter=",", header="a,b,clock,rain", comments="")
+    options = ["--label-column=rain", "--ignore=clock", "--devices=2", "--rounds=1", "--compare", "--json"]
+    assert app.run(["simulate", str(model), str(tmp_path / "log.csv"), *options]) == 0
+    assert len(json.loads(capsys.readouterr().out)["comparison"]["rows"]) == 4
+
+
+@pytest.mark.parametrize("command", ["simulate", "quickstart"])
+def test_a_loss_is_rejected_for_a_built_model(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert app.run([command, "digits", "digits", "--loss=mse"]) == 2
+    assert "apply only to a Keras model" in capsys.readouterr().err

@@ -94,7 +94,7 @@ def test_imported_model_has_pytorchs_loss_and_gradient(converter: str, name: str
         command = f"PATH={ONNX_ENV}/bin:$PATH {command_in_the_error(f'{name}.onnx')}"
         subprocess.run(command, shell=True, cwd=exported, check=True)
         path = exported / "converted" / f"{name}_float32.tflite"
-    run = fleetfed.build(path, task="classification")
+    run = fleetfed.build(path, objective="classification")
     model, x = Model(run.model, run.card), saved["x"]
     if run.card.inputs[0].shape != x.shape[1:]:
         x = np.moveaxis(x, 1, -1)

@@ -113,7 +113,12 @@ async def calendar(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, faketime: No
 async def test_default_fleet_makes_versions_for_2000_days_with_only_the_printed_commands(calendar: Calendar) -> None:
     await calendar.found()
     # On day 2,000, the trust metadata has long expired.
-    for day, advice in {100: [], 400: ["keys renew"], 800: ["keys renew"], 2000: ["keys renew"]}.items():
+    for day, advice in {
+        100: [],
+        400: ["keys renew-metadata"],
+        800: ["keys renew-metadata"],
+        2000: ["keys renew-metadata"],
+    }.items():
         await calendar.go_to(day)
         await calendar.start()
         assert await calendar.follow_advice() == advice
@@ -126,7 +131,7 @@ async def test_members_with_limited_certificates_keep_their_ids_after_the_limit(
     await calendar.reissue("g-north", "--role gateway --site north --days 150")
     await calendar.reissue(BROKER, "--role broker --host 127.0.0.1 --days 150")
     await fleetfed("keys publish")
-    for day, advice in {100: ["keys extend broker", "keys extend g-north"], 170: []}.items():
+    for day, advice in {100: ["keys renew-certificates broker", "keys renew-certificates g-north"], 170: []}.items():
         await calendar.go_to(day)
         await calendar.start()
         await calendar.make_a_version()

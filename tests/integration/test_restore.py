@@ -98,7 +98,7 @@ async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) 
         await fleet.ask(Command.ROUND_STATUS)
         await coordinator(fleet, "backup", tmp_path / "fleet.tar")
         operator = ("--config", fleet.directory.path / "operator.toml")
-        await fleetfed("keys", "renew", "targets", *keys)
+        await fleetfed("keys", "renew-metadata", "targets", *keys)
         await fleetfed("keys", "publish", *keys, *operator)
         await fleetfed("revoke", "d-03", *keys, *operator)
         versions = (await fleet.ask(Command.ROUND_STATUS))["trust"]["versions"]

@@ -119,5 +119,5 @@ def test_added_class_cannot_reorder_the_packed_ones() -> None:
 def test_trained_head_with_a_constant_bias_counts_as_trained() -> None:
     graph = perceptron(50, 3)
     graph.body.operators[0].inputs[2] = graph.add_constant(np.zeros(3, np.float32))
-    built = imported(graph, task="classification")
+    built = imported(graph, objective="classification")
     assert not is_untrained(built.data, built.card)

@@ -56,7 +56,7 @@ def test_other_framework_file_error_names_its_converter_and_guide(name: str, con
 
 def test_class_names_that_do_not_fit_into_a_card_are_rejected() -> None:
     names = [f"part {number}".ljust(100, "x") for number in range(2000)]
-    built = imported(perceptron(2, 2000), task="classification")
+    built = imported(perceptron(2, 2000), objective="classification")
     weights = read_weights(built.data, built.card.table)
     with pytest.raises(ConfigError, match="class names take 200,000 bytes"):
         assemble(built.data, with_output(built.card, class_names=tuple(names)), weights, "float32")

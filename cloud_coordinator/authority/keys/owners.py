@@ -256,7 +256,7 @@ class Owners:
         """
         before = (self.staged(Root) or self.root).signed
         if successor is not None and (rotate not in OFFLINE or len(remove) != 1):
-            raise ConfigError("--new-key replaces exactly one root or targets key; name that key with --replace")
+            raise ConfigError("--new-key replaces exactly one root or targets key; name that key with --old-key")
         if successor is not None and successor.id.hex() in before.keys:
             raise ConfigError(f"the root already lists the key {successor.id.hex()}; use a new key")
         roles, made = {}, []

@@ -54,7 +54,7 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
     found = []
     for cls, part in ((Root, owners.root), (Targets, owners.targets)):
         expires = tuf.millis(part.signed.expires)
-        warning = "fleetfed keys renew" if expires - now <= WARN_BEFORE[cls.type] else ""
+        warning = "fleetfed keys renew-metadata" if expires - now <= WARN_BEFORE[cls.type] else ""
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
         versions, expiries = live.versions, live.expiries

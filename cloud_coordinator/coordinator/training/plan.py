@@ -107,7 +107,7 @@ def training_purpose(
     if training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
             f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
-            "`fleetfed model build --clip`, or set training.clip_norm = 0."
+            "`fleetfed model build --gradient-clipping`, or set training.clip_norm = 0."
         )
     class_weights(config.training.class_weight, card)
     analytics = _with_metrics(analytics, config, card)

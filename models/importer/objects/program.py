@@ -22,10 +22,10 @@ from fleetfed.shared.model.card import MOST_FEATURES, Input, Output
 
 def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
     """Return the classes, with those that learn. Raise `ConfigError` if the options do not fit an object detector."""
-    if options.has_new_head or options.task:
+    if options.has_new_head or options.objective:
         raise ConfigError(
-            f"it is an object detector ({family.name}), whose classes and task are fixed. Omit --classes, "
-            "--add-classes and --task, or pass --output to reuse its backbone"
+            f"it is an object detector ({family.name}), whose classes and objective are fixed. Omit --classes, "
+            "--add-classes and --objective, or pass --output-tensor to reuse its backbone"
         )
     objects = replace(family.objects, names=names)
     choices = f"a number from 0 to {objects.classes - 1}"

@@ -98,7 +98,7 @@ def test_sigmoids_added_classes_and_sample_weights_can_be_rehearsed(units, endin
         ({"examples": None}, "needs `examples`"),
         ({"examples": numbers(15, 5)}, "at least 16"),
         ({"classes": 2}, "replaces the head"),
-        ({"task": "regression"}, "needs a classifier"),
+        ({"objective": "regression"}, "needs a classifier"),
         ({"batch": 1}, "batch of at least 2"),
     ],
 )

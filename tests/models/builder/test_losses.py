@@ -76,7 +76,7 @@ def test_sigmoid_output_is_a_probability_but_hinge_output_is_not():
 
 
 def test_explicit_task_overrides_the_inferred_task():
-    assert objective(model(4, compiled="mse"), task="regression").target_shape == (4,)
+    assert objective(model(4, compiled="mse"), objective="regression").target_shape == (4,)
 
 
 @pytest.mark.parametrize(
@@ -88,10 +88,10 @@ def test_explicit_task_overrides_the_inferred_task():
         (3, "relu", {"loss": "categorical_crossentropy"}, "neither a softmax nor a sigmoid"),
         (1, "softmax", {"loss": "binary_crossentropy"}, "always 1"),
         (3, "softmax", {"loss": "nonsense"}, "unknown loss 'nonsense'"),
-        (3, "softmax", {"task": "guessing"}, "unknown task 'guessing'.*classification"),
+        (3, "softmax", {"objective": "guessing"}, "unknown objective 'guessing'.*classification"),
         (3, None, {"loss": {"a": "mse", "b": "mse"}}, "entries of `loss` do not match"),
         (3, None, {"loss": "ctc"}, "CTC loss.*custom trainer"),
-        (3, None, {"loss": "mse", "task": "reconstruction"}, "same shape as the input"),
+        (3, None, {"loss": "mse", "objective": "reconstruction"}, "same shape as the input"),
     ],
 )
 def test_undeterminable_loss_or_task_raises_config_error(outputs, activation, options, message):

@@ -110,7 +110,7 @@ def test_plain_autoencoder_detects_faults_of_unequal_machines_by_default(tmp_pat
     model.save(tmp_path / "net.keras")
     assert keras_source.build(str(tmp_path / "net.keras"), y=np.empty((4, 0))).card.inputs == run.card.inputs
     assert not fleetfed.build(tmp_path / "net.keras").card.scales_on_device
-    assert fleetfed.build(model, task="reconstruction").card.scales_on_device
+    assert fleetfed.build(model, objective="reconstruction").card.scales_on_device
     assert not fleetfed.build(model, y=normal + 1).card.scales_on_device
     model.train_on_batch(normal, normal)
     assert not fleetfed.simulate(model, devices, rounds=1).card.scales_on_device
@@ -141,7 +141,7 @@ def check_all_forms(tmp_path, run, model, x, *, net, std, center):
 def test_a_forecaster_predicts_the_change_from_the_last_row(tmp_path, layers, channels, has_statistics):
     x = X[:, :channels].reshape(16, 4, channels)
     model = compiled(layers, shape=x.shape[1:])
-    run = fleetfed.build(model, task="forecast", standardize=fleetfed.statistics([x]) if has_statistics else None)
+    run = fleetfed.build(model, objective="forecast", standardize=fleetfed.statistics([x]) if has_statistics else None)
     assert run.card.output.forecasts
     std = x.std(axis=(0, 1)) if has_statistics else 1
     net = np.asarray(model((x - x[:, -1:]) / std))
@@ -167,4 +167,4 @@ def test_a_regression_learns_standardized_targets_and_returns_raw_ones(tmp_path,
 )
 def test_a_model_that_cannot_forecast_is_rejected(layers, problem):
     with pytest.raises(ConfigError, match=problem):
-        fleetfed.build(compiled(layers, shape=(4, 3)), task="forecast")
+        fleetfed.build(compiled(layers, shape=(4, 3)), objective="forecast")

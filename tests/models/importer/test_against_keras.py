@@ -168,7 +168,7 @@ TASKS = {
 @pytest.mark.parametrize("name", TASKS)
 def test_loss_metric_and_steps_of_each_task_match_keras(name, tmp_path):
     function, shape, loss, metric, given, found = TASKS[name]
-    assert compare(name, tmp_path, function, {"x": shape}, loss, metric, task=given).task is found
+    assert compare(name, tmp_path, function, {"x": shape}, loss, metric, objective=given).task is found
 
 
 @pytest.mark.parametrize("batch", [1, 2])

@@ -15,7 +15,7 @@ LABELS, FRACTIONS, NOTHING = np.arange(6) % 3, np.full((6, 3), 0.5), np.empty((6
         (3, Operator.SOFTMAX, {}, (Task.CLASSIFICATION, 3, True)),
         (3, Operator.LOG_SOFTMAX, {}, (Task.CLASSIFICATION, 3, False)),
         (3, None, {"y": LABELS}, (Task.CLASSIFICATION, 3, False)),
-        (3, None, {"task": "classification"}, (Task.CLASSIFICATION, 3, False)),
+        (3, None, {"objective": "classification"}, (Task.CLASSIFICATION, 3, False)),
         (1, Operator.LOGISTIC, {}, (Task.CLASSIFICATION, 2, True)),
         (3, Operator.LOGISTIC, {}, (Task.MULTI_LABEL, 3, True)),
         (3, Operator.LOGISTIC, {"y": FRACTIONS}, (Task.REGRESSION, 0, False)),
@@ -33,12 +33,12 @@ def test_output_in_the_shape_of_the_input_autoencodes_if_the_data_is_unknown() -
 
 
 def test_scores_without_a_softmax_or_targets_are_a_regression_with_a_note() -> None:
-    assert any("set --task classification" in note for note in imported(perceptron(5, 3)).notes)
+    assert any("set --objective classification" in note for note in imported(perceptron(5, 3)).notes)
 
 
 def test_reconstruction_of_another_shape_is_rejected() -> None:
     with pytest.raises(ConfigError, match="same shape as the input"):
-        imported(perceptron(5, 3), task="reconstruction")
+        imported(perceptron(5, 3), objective="reconstruction")
 
 
 @pytest.mark.parametrize(

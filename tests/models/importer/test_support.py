@@ -9,7 +9,7 @@ from fleetfed.shared.errors import ConfigError
 
 def test_custom_operator_is_reported_with_a_tensor_before_it_that_trains() -> None:
     graph = with_custom_operator(perceptron(6, 9, 4), "PosenetDecoderOp")
-    with pytest.raises(CannotBuildError, match=r"operator 2 \(PosenetDecoderOp.*--output, such as 6 \("):
+    with pytest.raises(CannotBuildError, match=r"operator 2 \(PosenetDecoderOp.*--output-tensor, such as 6 \("):
         imported(graph)
     assert imported(graph, outputs=["6"]).card.output.shape == (4,)
 

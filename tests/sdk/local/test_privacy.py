@@ -40,7 +40,7 @@ def test_the_policy_enforces_what_the_rounds_use_and_pins_the_model() -> None:
 
 @pytest.mark.parametrize("asked", ["", Level.SECURE])
 def test_too_few_devices_for_secure_mode_error_suggests_plain_mode(asked: str) -> None:
-    with pytest.raises(ConfigError, match=r"at least 4 devices.*--privacy plain"):
+    with pytest.raises(ConfigError, match=r"at least 4 devices.*--mode plain"):
         choose(asked, topology.plan(devices=3, gateways=2, tiers=1), fraction=1.0)
 
 

@@ -99,7 +99,7 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
 def test_two_tier_fleet_completes_its_rounds_over_mosquitto(tmp_path: Path) -> None:
     report = run(
         tmp_path / "run",
-        *("--devices", "4", "--gateways", "2", "--tiers", "2", "--rounds", "3", "--broker", "mosquitto"),
+        *("--devices", "4", "--gateways", "2", "--tiers", "2", "--rounds", "3", "--mosquitto"),
     )
     assert (report["gateways"], report["tiers"], report["rounds"]) == (3, 2, 3)
 

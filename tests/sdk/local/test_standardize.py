@@ -39,7 +39,7 @@ def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling,
     ("mean", "is_trained", "expected"), [(1013, False, True), (1013, True, False), (1, False, False)]
 )
 def test_large_targets_are_scaled_unless_the_model_has_learned_them(mean, is_trained, expected):
-    built = imported(perceptron(3, 1), task="regression")
+    built = imported(perceptron(3, 1), objective="regression")
     file = bytearray(built.data)
     write_weights(file, built.card.table, np.full(4, mean * is_trained, np.float32))
     devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2

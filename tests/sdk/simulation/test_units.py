@@ -11,7 +11,7 @@ from fleetfed.sdk.simulation.units import unit_notes
 
 
 def test_a_device_that_reports_fahrenheit_is_named_once():
-    built = imported(perceptron(2, 1), task="regression")
+    built = imported(perceptron(2, 1), objective="regression")
     x = np.random.default_rng(0).normal((1, 2.1), 0.1, (5, 100, 2))
     x[2, :, 1] = 1.8 * x[2, :, 1] + 3.2
     with pytest.warns(UserWarning, match="data of d-03: feature 1 .* same unit") as caught:

@@ -15,7 +15,7 @@ from fleetfed.shared.model.card import Input
 
 
 def test_error_codes_are_skipped_but_a_peak_that_is_usual_in_the_fleet_is_kept():
-    built = imported(perceptron(2, 1), task="regression")
+    built = imported(perceptron(2, 1), objective="regression")
     first = Input(shape=(2,), mean=(0, 0), std=(1, 50))
     card = with_output(replace(built.card, inputs=(first,)), mean=(0,), std=(1,))
     x, y = np.split(np.random.default_rng(0).normal(size=(200, 3)), [2], axis=1)

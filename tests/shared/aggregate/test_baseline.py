@@ -27,13 +27,13 @@ DEVICES = [(x, np.sign(x[:, 0]) * 0.5 + 3) for x in X]
 
 @pytest.fixture(scope="module")
 def regression():
-    built = imported(perceptron(3, 1), task="regression")
+    built = imported(perceptron(3, 1), objective="regression")
     return fleetfed.Run(model=built.data, card=built.card)
 
 
 @pytest.fixture(scope="module")
 def classifier():
-    built = imported(perceptron(3, 2), task="classification")
+    built = imported(perceptron(3, 2), objective="classification")
     return fleetfed.Run(model=built.data, card=built.card)
 
 

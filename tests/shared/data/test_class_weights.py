@@ -52,7 +52,7 @@ def test_only_the_output_with_classes_is_weighted() -> None:
     [
         ({"f": 1.0}, CARD, "class_weight: the label 'f' is not one of the model's classes"),
         ({"5": 1.0}, CARD, "0 to 4"),
-        ("balanced", with_output(CARD, task=Task.REGRESSION), "has the task regression.*sample weights"),
+        ("balanced", with_output(CARD, task=Task.REGRESSION), "has the objective regression.*sample weights"),
         ("balanced", with_output(CARD, shape=(3, 5)), "a loss that combines many labels"),
     ],
 )

@@ -73,11 +73,11 @@ def test_targets_key_rotated_to_an_hsm_token_signs_metadata(
 ) -> None:
     keys = tmp_path / "keys"
     call(capsys, "keys", "init", "--fleet", "demo", "--dir", keys)
-    rotate = ["keys", "rotate", "targets", "--new-key", uri, "--dir", str(keys), "--replace"]
+    rotate = ["keys", "rotate", "targets", "--new-key", uri, "--dir", str(keys), "--old-key"]
     assert call(capsys, *rotate, "targets-2")[1]["active"]
     assert run([*rotate, "targets-3"]) == 2, "one key must not count twice"
     other = vault(keys) / "targets-1.key"
-    assert not call(capsys, "keys", "renew", "targets", "--key", other, "--dir", keys)[1]["active"]
+    assert not call(capsys, "keys", "renew-metadata", "targets", "--key", other, "--dir", keys)[1]["active"]
     assert call(capsys, "keys", "sign", "--key", uri, "--dir", keys)[1]["active"]
 
 

@@ -19,7 +19,7 @@ def test_certificate_is_limited_only_below_the_default_lifetime() -> None:
 )
 def test_warning_for_a_member_gives_the_days_and_the_command(day: int, when: str) -> None:
     warning = Expiry(name="g-1", at=5 * DAY).warning(day * DAY + 1)
-    assert warning.startswith(f"the certificate of g-1 {when}; run `fleetfed keys extend g-1`")
+    assert warning.startswith(f"the certificate of g-1 {when}; run `fleetfed keys renew-certificates g-1`")
 
 
 def test_warning_for_a_ca_at_its_end_names_its_listener() -> None:

@@ -360,7 +360,7 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("role", "left", "text"),
     [
-        ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew`"),
+        ("root", 60 * DAY, "root expires in 60.0 days; run `fleetfed keys renew-metadata`"),
         ("targets", 1, "targets expires in 0.0 days"),
         ("targets", 0, "targets expired 0.0 days ago"),
         (

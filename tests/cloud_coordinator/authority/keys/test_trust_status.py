@@ -31,7 +31,7 @@ def published(keyring: Keyring, tmp_path: Path) -> TrustStatus:
 def test_renewal_warning_starts_after_a_year(keyring: Keyring, role: str) -> None:
     due = NOW + 365 * DAY
     assert role not in warnings_of(keyring, now=due - 1)
-    assert warnings_of(keyring, now=due)[role] == "fleetfed keys renew"
+    assert warnings_of(keyring, now=due)[role] == "fleetfed keys renew-metadata"
 
 
 def test_expired_timestamp_warns_to_check_the_coordinator(keyring: Keyring, tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_unpublished_targets_warning_suggests_keys_publish(keyring: Keyring, tmp
     live, mine = published(keyring, tmp_path), owners(keyring)
     mine.stage_targets(now=NOW, days=1)
     mine.sign()
-    assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew; fleetfed keys publish"}
+    assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew-metadata; fleetfed keys publish"}
 
 
 def test_coordinator_without_metadata_warns_for_root_and_targets(keyring: Keyring) -> None:
@@ -67,6 +67,6 @@ def test_limited_certificate_of_any_role_warns_60_days_ahead_until_extended(keyr
     member = NewMember(id="short", role=role, site=site, days=100, hosts=("host",) if role.is_server else ())
     update_trust(keyring, keyring.issue([member], now=NOW), now=NOW)
     assert warnings_of(keyring, now=NOW + 39 * DAY) == {}
-    assert warnings_of(keyring, now=NOW + 40 * DAY) == {role: "fleetfed keys extend short"}
+    assert warnings_of(keyring, now=NOW + 40 * DAY) == {role: "fleetfed keys renew-certificates short"}
     keyring.extend(["short"], now=NOW + 200 * DAY)
     assert warnings_of(keyring, now=NOW + 239 * DAY) == {}

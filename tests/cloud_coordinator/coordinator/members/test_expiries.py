@@ -29,7 +29,7 @@ async def test_status_warns_60_days_ahead_of_unrevoked_certificates_and_cas_afte
     world.coordinator.shared.verifier.revoke(Revocations(version=1, serials=(72,)))
     ca, broker = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
     assert "acme expired 1.0 days ago; run `fleetfed keys add-ca acme --listener site" in ca
-    assert "broker expires in 60.0 days; run `fleetfed keys extend broker`" in broker
+    assert "broker expires in 60.0 days; run `fleetfed keys renew-certificates broker`" in broker
 
 
 async def test_key_publisher_cannot_replace_the_expiry_dates(world: World) -> None:

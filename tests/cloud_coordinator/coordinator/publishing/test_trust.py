@@ -109,7 +109,7 @@ async def test_status_reports_expiring_and_stale_trust_metadata(trusting: Trusti
     assert (status["stale"], status["warnings"], status["versions"]["root"]) == (False, [], 1)
     await trusting.world.pass_time(80 * DAY)
     status = (await trusting.world.ask(Command.ROUND_STATUS)).result["trust"]
-    assert "keys renew" in status["warnings"][0]
+    assert "keys renew-metadata" in status["warnings"][0]
     await trusting.world.pass_time(12 * DAY)
     status = (await trusting.world.ask(Command.ROUND_STATUS)).result["trust"]
     assert status["stale"]

@@ -74,7 +74,9 @@ def test_plan_specifies_whether_the_round_detects_outliers() -> None:
 
 def test_clip_norm_is_rejected_for_a_model_built_without_clipping() -> None:
     clipping = TrainingConfig(clip_norm=1.0)
-    with pytest.raises(ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --clip`"):
+    with pytest.raises(
+        ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --gradient-clipping`"
+    ):
         plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
     assert (
         plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).train.training.clip_norm == 1

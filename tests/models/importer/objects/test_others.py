@@ -25,7 +25,7 @@ def test_joined_grids_are_rejected_as_yolo_unless_a_classifier_follows_or_replac
         imported(write.graph)
     assert imported(write.graph, outputs=[str(grids[0])], classes=2).card.classes == 2
     write("MEAN", joined, np.array([1], np.int32), shape=(1, 6), options="Reducer")
-    assert imported(write.graph, task="classification").card.classes == 6
+    assert imported(write.graph, objective="classification").card.classes == 6
 
 
 def test_one_output_per_grid_is_rejected_as_yolo() -> None:

@@ -1,0 +1,93 @@
+"""The options that say how to read a user's data, and how to partition one file among devices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fleetfed.cli.options import combined
+
+column_options = combined(
+    click.option(
+        "--label-column",
+        "label_columns",
+        multiple=True,
+        metavar="COLUMN",
+        help="Table column to predict. Repeatable.  [default: label]",
+    ),
+    click.option("--ignore", multiple=True, metavar="COLUMN", help="Table column to ignore, such as a timestamp."),
+)
+compare_option = click.option(
+    "--compare", is_flag=True, help="Compare the result with float32 FedAvg, central training and each device alone."
+)
+
+
+def reading_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `column_options`. The command gets them as ``reading``, a `DataConfig` without a path."""
+
+    @wraps(command)
+    def with_reading(*, label_columns: tuple[str, ...], ignore: tuple[str, ...], **others: Any) -> Any:
+        from fleetfed.shared.data.config import DataConfig
+
+        columns = label_columns or ("label",)
+        label = columns[0] if len(columns) == 1 else columns
+        return command(reading=DataConfig(label=label, ignore=ignore), **others)
+
+    return column_options(with_reading)
+
+
+def partition_options(*, max_devices: int | None = None) -> Callable[[Any], Any]:
+    """Return a decorator that adds the options which `reject_partitioning` checks."""
+    return combined(
+        click.option(
+            "--devices",
+            type=click.IntRange(1, max_devices),
+            default=10,
+            show_default=True,
+            help="Number of devices, if the data is one file.",
+        ),
+        click.option(
+            "--partition",
+            type=click.Choice(["dirichlet", "shards", "iid"]),
+            default="dirichlet",
+            show_default=True,
+            help="Partitioning scheme. hmp.npz is always partitioned by volunteer, one per device.",
+        ),
+        click.option(
+            "--alpha",
+            type=click.FloatRange(0, min_open=True),
+            default=0.5,
+            show_default=True,
+            help="Dirichlet concentration. Smaller values make the data more non-IID.",
+        ),
+        click.option(
+            "--per-device",
+            type=click.IntRange(0),
+            default=0,
+            help="Maximum number of examples per device. 0 uses the dataset's default.",
+        ),
+    )
+
+
+def reject_partitioning(data: str) -> None:
+    """Reject the current command's options for partitioning one file, if ``data`` is already per device.
+
+    Raises:
+        click.UsageError: The command line has such an option.
+    """
+    from fleetfed.sdk.data import datasets
+
+    if not data or not datasets.is_per_device(Path(data)):
+        return
+    context = click.get_current_context()
+    for option in context.command.params:
+        given = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
+        if given and option.opts[0] in ("--devices", "--partition", "--alpha", "--per-device"):
+            raise click.UsageError(
+                f"{option.opts[0]} applies only to a single data file, but {data} is a directory with one file per "
+                "device. Omit the option."
+            )
