@@ -14,6 +14,8 @@ FORMAT: Final = 4
 
 ``tests/vectors/formats.txt`` lists what it stands for. Additions keep this number, and other changes raise it.
 """
+FIRST_RELEASED_FORMAT: Final = 4
+"""No code reads an earlier format."""
 FIRST_FORMAT: Final = 1
 """The format of whatever does not state one."""
 OTHER_FORMAT: Final = "other_format"

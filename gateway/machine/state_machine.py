@@ -112,8 +112,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.last_round = last_round
         self.previous = previous or PreviousRound()
         self.results = SiteResults(results)
-        # Journals of older versions have one counter without a key, which still applies.
-        self.counted: dict[bytes, int] = {b"": last_round} if counted is None else dict(counted)
+        self.counted = dict(counted or {})
         self.round: RoundMachine | None = None
         self.served: ev.ModelServed | None = None
         self._pending: ev.UpstreamPlanArrived | None = None
@@ -489,7 +488,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.last_round = self.counted[signer] = round
 
     def _forget_removed_coordinators(self, listed: frozenset[bytes], now: int) -> list[ev.Instruction]:
-        gone = frozenset(key for key in self.counted if key and key not in listed)
+        gone = frozenset(key for key in self.counted if key not in listed)
         if not gone:
             return []
         for key in gone:

@@ -298,7 +298,7 @@ class Journal:
             sizes = tuple(int(size) for size in json.loads(facts.get("sizes", b"[]")))
             found = self._reader.execute("SELECT value FROM secrets").fetchall()
             secrets = bytes(found[0][0]) if found else b""
-            counted = _counted(facts, previous.round)
+            counted = _counted(facts)
             SiteResults(facts.get("results", b""))
         except TooOldError as error:
             _log.warning("discarded the last round in %s: %s", self._path, error.detail)
@@ -438,14 +438,12 @@ def commit_event(raw: bytes, commit: Commit) -> ev.CommitArrived:
     )
 
 
-def _counted(facts: dict[str, bytes], last_round: int) -> dict[bytes, int]:
-    counted = {
+def _counted(facts: dict[str, bytes]) -> dict[bytes, int]:
+    return {
         bytes.fromhex(name.removeprefix(_COUNTED)): int(value)
         for name, value in facts.items()
         if name.startswith(_COUNTED)
     }
-    # Journals of older versions do not record which coordinator opened the last round.
-    return counted if max(counted.values(), default=0) >= last_round else {**counted, b"": last_round}
 
 
 def _sent(raw: bytes) -> SentMessage:

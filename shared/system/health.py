@@ -36,7 +36,7 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
     """
     updated, not_ready_reason = status.get("updated"), status.get("not_ready_reason", "")
     if not isinstance(updated, int):
-        return "the status file has no timestamp; it was written by an older version"
+        return "the status file has no timestamp"
     age = (now - updated) / 1000
     # A clock that was set back does not make a service unhealthy.
     if age > old:

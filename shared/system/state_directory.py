@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import shutil
@@ -12,7 +11,7 @@ from typing import Final
 
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
-from fleetfed.shared.version import FIRST_FORMAT, FORMAT, VERSION, other_format
+from fleetfed.shared.version import FIRST_RELEASED_FORMAT, FORMAT, VERSION, other_format
 
 _log = logging.getLogger(__name__)
 
@@ -29,10 +28,15 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
             None for a service that cannot start without its files.
 
     Raises:
-        StorageError: the format differs, and ``replaceable`` is None.
+        StorageError: the format was never released, or it differs and ``replaceable`` is None.
     """
     marked = _read_marker(directory / MARKER)
-    found, version = marked or _guess(directory)
+    found, version = marked or (FORMAT, VERSION)
+    if found < FIRST_RELEASED_FORMAT or (marked is None and _predates_marker(directory)):
+        raise StorageError(
+            f"cannot use the state directory {directory}: a build from before the first release wrote it, and FleetFed "
+            f"{VERSION} uses format {FORMAT}. Nothing was changed. Move it away, and set up the fleet again"
+        )
     if found != FORMAT:
         problem = other_format(f"the state directory {directory}, written by FleetFed {version},", found)
         if replaceable is None:
@@ -57,14 +61,12 @@ def _read_marker(path: Path) -> tuple[int, str] | None:
     return int(number), version
 
 
-def _guess(directory: Path) -> tuple[int, str]:
-    """Return format and version of a directory without a marker: the first format had none, but a status file."""
+def _predates_marker(directory: Path) -> bool:
+    """Return whether a build without markers wrote the directory. One that has only lost its marker stays usable."""
     try:
-        status = json.loads((directory / "status.json").read_bytes())
-        first = re.fullmatch(r"fleetfed-\w+ (0\.1\.\d+)", status["software"])
-    except (OSError, ValueError, KeyError, TypeError):
-        first = None
-    return (FIRST_FORMAT, first[1]) if first else (FORMAT, VERSION)
+        return re.search(rb'"fleetfed-\w+ 0\.1\.', (directory / "status.json").read_bytes()) is not None
+    except OSError:
+        return False
 
 
 def task_directory(state: Path, task: str) -> Path:

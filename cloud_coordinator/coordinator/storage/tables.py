@@ -362,13 +362,7 @@ def _members(plain: list[Any]) -> tuple[UpdateHeader, ...]:
 
 
 def _member(row: list[Any]) -> UpdateHeader:
-    device, site, message_id, header, size, *more = row
-    # Rows of earlier versions lack the last fields.
-    owner = more[0] if more else ""
-    signed_at = more[1] if len(more) > 1 else 0
-    usage = None
-    if len(more) > 2 and more[2]:
-        usage = Usage(*more[2])
+    device, site, message_id, header, size, owner, signed_at, usage, *_later = row
     return UpdateHeader(
         device=device,
         site=site,
@@ -377,7 +371,7 @@ def _member(row: list[Any]) -> UpdateHeader:
         header=Digest(header),
         size=size,
         signed_at=signed_at,
-        usage=usage,
+        usage=Usage(*usage) if usage else None,
     )
 
 

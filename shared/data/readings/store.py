@@ -337,7 +337,7 @@ def list_machines(path: Path, *, old_faults: bool = False) -> list[str]:
         return []
     with _snapshot(path) as db:
         query = "SELECT name FROM machines"
-        if old_faults and _has_fault_table(db):
+        if old_faults:
             query += " UNION SELECT machine FROM fault_readings"
         return sorted(name for (name,) in db.execute(query))
 
@@ -356,15 +356,8 @@ def read_recording(path: Path, machine: str, units: Mapping[str, str], *, old_fa
 
 
 def _serial(db: sqlite3.Connection, machine: str) -> int | None:
-    # A file from an older version lacks the column, or its value.
-    for _name, _state, *serial in db.execute("SELECT * FROM machines WHERE name = ?", (machine,)):
-        return next(filter(None, serial), 0)
-    return None
-
-
-def _has_fault_table(db: sqlite3.Connection) -> bool:
-    # A file from an older version lacks the table until a `ReadingStore` opens it.
-    return bool(db.execute("PRAGMA table_info(fault_readings)").fetchall())
+    row = db.execute("SELECT serial FROM machines WHERE name = ?", (machine,)).fetchone()
+    return row[0] if row else None
 
 
 def _stretches(db: sqlite3.Connection, machine: str) -> list[Stretch]:
@@ -377,7 +370,7 @@ def _readings(
 ) -> dict[str, Array]:
     query = "SELECT channel, unit, packed FROM readings WHERE machine = ? AND latest >= ? ORDER BY id"
     rows: Iterator[tuple[str, str, bytes]] = db.execute(query, (machine, since))
-    if old_faults and _has_fault_table(db):
+    if old_faults:
         query = "SELECT channel, unit, packed FROM fault_readings WHERE machine = ? ORDER BY id"
         rows = chain(db.execute(query, (machine,)), rows)
     return _join(rows, units, since)

@@ -26,8 +26,8 @@ def test_status_with_future_timestamp_is_healthy() -> None:
     assert find_problem({"updated": NOW + 3_600_000, "not_ready_reason": ""}, now=NOW) == ""
 
 
-def test_status_without_health_fields_is_reported_as_an_older_version() -> None:
-    assert "older version" in find_problem({"id": "g-north"}, now=NOW)
+def test_status_without_health_fields_is_unhealthy() -> None:
+    assert "no timestamp" in find_problem({"id": "g-north"}, now=NOW)
 
 
 def test_staleness_limit_tolerates_two_missed_status_writes() -> None:

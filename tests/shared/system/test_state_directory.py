@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from pathlib import Path
 
@@ -12,15 +11,29 @@ from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system import state_directory
+from fleetfed.shared.system.files import add_checksum
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.version import FORMAT
 
 
-def test_format_1_state_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
-    (tmp_path / "status.json").write_text(json.dumps({"software": "fleetfed-coordinator 0.1.0"}))
-    with pytest.raises(StorageError, match=r"written by FleetFed 0\.1\.0, has format 1, .* Run FleetFed 0\.1\.0"):
+@pytest.mark.parametrize("replaceable", [None, ["*"]])
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [("status.json", b'{"software": "fleetfed-gateway 0.1.0"}'), ("format", add_checksum(b"3 0.3.0\n"))],
+)
+def test_a_directory_of_an_unreleased_format_is_rejected_and_left_unchanged(
+    tmp_path: Path, name: str, content: bytes, replaceable: list[str] | None
+) -> None:
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(StorageError, match=r"before the first release .* set up the fleet again"):
+        check_format(tmp_path, replaceable=replaceable)
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {name: content}
+
+
+def test_irreplaceable_state_of_a_later_format_is_rejected_with_its_version(tmp_path: Path) -> None:
+    (tmp_path / "format").write_bytes(add_checksum(b"99 9.0.0\n"))
+    with pytest.raises(StorageError, match=r"has format 99, .* Run FleetFed 9\.0\.0"):
         check_format(tmp_path, replaceable=None)
-    assert [path.name for path in tmp_path.iterdir()] == ["status.json"]
 
 
 def test_a_device_discards_the_state_of_another_format_but_not_its_limits(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -119,16 +118,6 @@ def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_oth
     assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(64_000, 70_000)}
     assert len(store.times()) * READING.itemsize < MOST_BYTES
     assert len(store.times("quiet")) == 3000
-
-
-def test_a_file_without_the_table_of_faults_is_readable_and_gets_it(store: Store) -> None:
-    store.close()
-    with closing(sqlite3.connect(store.path)) as db:
-        db.execute("DROP TABLE fault_readings")
-    assert (len(store.times()), list_machines(store.path, old_faults=True)) == (4000, ["p"])
-    with closing(Store(store.path)) as upgraded:
-        upgraded.expire(5000)
-        assert len(upgraded.times()) == 1100
 
 
 @pytest.mark.parametrize(("period", "share"), [(1, 0.005), (86_400, 1)])
