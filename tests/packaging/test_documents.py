@@ -22,7 +22,9 @@ from fleetfed.gateway.cli import make_parser as gateway_parser
 
 DOCUMENTS: Final = [
     ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
+    ROOT / "SECURITY.md",
     ROOT / "bench" / "README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
