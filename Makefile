@@ -9,8 +9,11 @@ endif
 PYTHON311 ?= python3.11
 BIN := $(VENV)/bin
 LOCKED := --constraint deploy/requirements/constraints.txt
+# Creates the environment $(2) with the Python $(1). pip reads dependency groups since 25.1.
+create = $(1) -m venv $(2) && $(2)/bin/python -m pip install --quiet 'pip>=25.1'
 # Send one test at a time to each idle worker.
 PARALLEL := -n auto --maxschedchunk 1
+WITH_LONG := -m "not (slow or tensorflow or docker or emulated or torch or converters or wheel)"
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -22,12 +25,16 @@ $(VENV)/.demo: uv.lock pyproject.toml hatch_build.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "FleetFed needs Python 3.11 or newer; set PYTHON=python3.11")'
 	@$(PYTHON) -c 'import sys, importlib.util as u; sys.exit(not u.find_spec("ensurepip") and "This Python cannot create environments: run `sudo apt install python%d.%d-venv`, then rerun make." % sys.version_info[:2])'
 	@echo "Installing the demo's dependencies into $(VENV): about 600 MB, a few minutes"
-	$(PYTHON) -m venv $(VENV)
+	$(call create,$(PYTHON),$(VENV))
 	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[demo]'
 	@touch $@
 
-$(VENV)/.dev: $(VENV)/.demo
-	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[dev]'
+$(VENV)/.test: $(VENV)/.demo
+	$(BIN)/python -m pip install --quiet $(LOCKED) --editable . --group test
+	@touch $@
+
+$(VENV)/.dev: $(VENV)/.test
+	$(BIN)/python -m pip install --quiet $(LOCKED) --editable . --group dev
 	@touch $@
 
 .PHONY: demo
@@ -47,7 +54,7 @@ quickstart: $(VENV)/.model ## Train your own model on your own data: MODEL=cnn.k
 dev: $(VENV)/.dev ## Set up .venv for development
 
 .PHONY: test
-test: $(VENV)/.dev ## Run the default tests
+test: $(VENV)/.test ## Run the default tests
 	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
 
 .PHONY: test-fresh
@@ -55,13 +62,13 @@ test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; ne
 	tests/fresh.sh
 
 .PHONY: test-rest
-test-rest: ## After test-fresh, run the default tests that it skipped, which need root or other programs
-	$(MAKE) test ARGS=--skip-passed=runs/test-all/test-fresh.xml
+test-rest: $(VENV)/.dev ## Run the long tests, and the default ones that test-fresh skipped for lack of root or other programs
+	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) --skip-passed=runs/test-all/test-fresh.xml
 
 .PHONY: coverage
-coverage: $(VENV)/.dev ## Run the default tests, and report the branch coverage of the product
+coverage: $(VENV)/.dev ## Run the default and the long tests, and report the branch coverage of the product
 	@mkdir -p runs/coverage
-	$(BIN)/python -m pytest $(PARALLEL) --cov --cov-report term --cov-report html:runs/coverage/html
+	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) --cov --cov-report term --cov-report html:runs/coverage/html
 
 .PHONY: docs
 docs: $(VENV)/.dev ## Build the documentation site in site/; ARGS=serve shows it while you edit
@@ -82,6 +89,30 @@ $(VENV)/.packages: $(VENV)/.demo
 .PHONY: packages
 packages: $(VENV)/.packages ## Build the Debian packages in dist/; ARGS="--arch arm64 --extras images" builds fewer
 	$(BIN)/python -m deploy.packages $(ARGS)
+
+$(VENV)/.release: $(VENV)/.demo
+	$(BIN)/python -m pip install --quiet $(LOCKED) --group release
+	@touch $@
+
+.PHONY: check-tag wheel release-files
+check-tag: $(VENV)/.release ## Check that TAG names this version, and that the changelog calls it released
+	@version=$$($(BIN)/python -m hatchling version); \
+	[ "$$TAG" = "v$$version" ] || { echo "expected the tag v$$version, found '$$TAG'. Correct the tag or shared/version.py"; exit 1; }; \
+	grep -qxF "## $$version" CHANGELOG.md || { echo "CHANGELOG.md has no line '## $$version'. Follow 'Make a release' in CONTRIBUTING.md"; exit 1; }
+wheel: $(VENV)/.release ## Build and check the wheel and the source archive, in dist/python/
+	rm -rf dist/python
+	$(BIN)/python -m hatchling build --directory dist/python
+	$(BIN)/twine check --strict dist/python/*
+release-files: ## Copy what `make wheel packages` has built to dist/release/, with checksums
+	rm -rf dist/release
+	mkdir dist/release
+	cp dist/python/* dist/release
+	for file in dist/*/*.deb; do cp "$$file" dist/release || exit; done
+	cd dist/release && sha256sum fleetfed* >SHA256SUMS
+
+.PHONY: test-wheel
+test-wheel: $(VENV)/.test ## Install the wheel with the latest and the lowest allowed libraries, and run README's examples
+	$(BIN)/python -m pytest -m wheel -rs tests/packaging
 
 .PHONY: generated
 generated: $(VENV)/.dev ## Regenerate the test vectors, the format list and the tables in docs/ after changing messages, settings or metrics
@@ -122,7 +153,7 @@ bench: $(VENV)/.dev ## Check the limits of the benchmarks at a small size, on an
 	$(BIN)/python -m bench.limits $(ARGS)
 
 $(VENV)/.mutants: $(VENV)/.dev
-	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[mutants]'
+	$(BIN)/python -m pip install --quiet $(LOCKED) --group mutants
 	@touch $@
 
 .PHONY: mutants
@@ -167,15 +198,14 @@ smoke-platforms: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python
 
 # Skip precompiling, because the tests import only a small part of TensorFlow.
 .venv-tf/.ready: uv.lock pyproject.toml hatch_build.py
-	$(PYTHON) -m venv .venv-tf
-	.venv-tf/bin/python -m pip install --quiet --no-compile $(LOCKED) --editable '.[dev,micro,model]'
+	$(call create,$(PYTHON),.venv-tf)
+	.venv-tf/bin/python -m pip install --quiet --no-compile $(LOCKED) --editable '.[model]' --group test --group micro
 	@touch $@
 
 # tflite-runtime has no wheel for Python versions after 3.11 and needs NumPy 1.
 .venv-tflite/.ready: pyproject.toml hatch_build.py
-	$(PYTHON311) -m venv .venv-tflite
-	.venv-tflite/bin/python -m pip install --quiet --editable . 'numpy<2' 'tflite-runtime==2.14.*' \
-		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
+	$(call create,$(PYTHON311),.venv-tflite)
+	.venv-tflite/bin/python -m pip install --quiet --editable . 'numpy<2' 'tflite-runtime==2.14.*' --group pytest
 	@touch $@
 
 .PHONY: test-models test-builder test-tflite-runtime
@@ -193,9 +223,8 @@ test-tflite-runtime: .venv-tflite/.ready
 
 # These tests get their own environment, because the engines pin versions of other libraries.
 .venv-executors/.ready: uv.lock pyproject.toml hatch_build.py
-	$(PYTHON) -m venv .venv-executors
-	.venv-executors/bin/python -m pip install --quiet --constraint deploy/requirements/executors.txt --editable '.[demo,executors]' \
-		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
+	$(call create,$(PYTHON),.venv-executors)
+	.venv-executors/bin/python -m pip install --quiet --constraint deploy/requirements/executors.txt --editable '.[demo]' --group executors --group pytest
 	@touch $@
 
 .PHONY: test-executors

@@ -29,7 +29,7 @@ CHECKS: Final = ("lint", "types", "docs")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
     (*CHECKS, "test-fresh", "test-rest", "test-slow"),
-    ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch"),
+    ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch", "test-wheel"),
     ("test-containers", "test-kubernetes", "test-ansible", "test-packages", "test-acceptance", "test-converters"),
 )
 """The lanes run side by side. Only one has suites that use every core: two of them would starve each other's tests."""

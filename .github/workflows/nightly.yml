@@ -54,7 +54,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: sudo .ci/packages
-      - run: make test demo
+      - run: make test-rest demo
 
   coverage:
     name: Branch coverage

@@ -17,10 +17,11 @@ jobs:
         with:
           python-version: "3.11"
       - run: sudo .ci/packages
-      - run: make lint types test docs
-      - name: Check that the tag names this version
-        run: test "v$(.venv/bin/python -m hatchling version)" = "$GITHUB_REF_NAME"
-      - run: .venv/bin/python -m hatchling build
+      - run: make check-tag
+        env:
+          TAG: ${{ github.ref_name }}
+      - run: make lint types test-rest test-wheel docs
+      - run: make wheel
       - uses: actions/upload-artifact@v4
         with:
           name: dist
@@ -40,12 +41,10 @@ jobs:
           python-version: "3.11"
       - run: make packages ARGS=--release
       - run: sudo apt-get update && sudo apt-get install --yes ./dist/amd64/*.deb && fleetfed --help
-      - name: Collect them in one directory
-        run: mkdir packages && find dist -name '*.deb' -exec cp {} packages \;
       - uses: actions/upload-artifact@v4
         with:
           name: dist-packages
-          path: packages
+          path: dist/*/*.deb
 
   images:
     name: Image ${{ matrix.target }}
@@ -54,6 +53,8 @@ jobs:
     permissions:
       contents: read
       packages: write
+      id-token: write
+      attestations: write
     strategy:
       matrix:
         target: [coordinator, device, gateway]
@@ -71,14 +72,20 @@ jobs:
         with:
           images: ghcr.io/${{ github.repository }}/${{ matrix.target }}
           tags: type=semver,pattern={{version}}
-      - uses: docker/build-push-action@v6
+      - id: image
+        uses: docker/build-push-action@v6
         with:
           context: .
           target: ${{ matrix.target }}
           platforms: linux/amd64,linux/arm64
+          build-args: GITHUB_REPOSITORY=${{ github.repository }}
           push: true
           tags: ${{ steps.names.outputs.tags }}
           labels: ${{ steps.names.outputs.labels }}
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ghcr.io/${{ github.repository }}/${{ matrix.target }}
+          subject-digest: ${{ steps.image.outputs.digest }}
 
   publish:
     name: GitHub release
@@ -86,17 +93,39 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      id-token: write
+      attestations: write
     steps:
+      - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with:
           pattern: dist*
           merge-multiple: true
           path: dist
-      - run: sha256sum fleetfed* > SHA256SUMS
-        working-directory: dist
-      - run: gh release create "$GITHUB_REF_NAME" dist/* --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes
+      - run: make release-files
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-path: dist/release/*
+      - run: gh release create "$GITHUB_REF_NAME" dist/release/* --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes
         env:
           GH_TOKEN: ${{ github.token }}
+
+  # PyPI trusts this job's identity, so it runs none of the project's code. The action attests each file there too.
+  pypi:
+    name: PyPI
+    needs: publish
+    runs-on: ubuntu-24.04
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          packages-dir: dist/python
 
   site:
     name: Documentation site

@@ -77,7 +77,8 @@ def interpreter_archives(architecture: str) -> dict[str, str]:
 @cache
 def _export(options: tuple[str, ...]) -> str:
     uv = Path(sys.executable).with_name("uv")
-    command = [str(uv), "export", "--quiet", "--frozen", "--no-header", "--no-annotate", "--no-emit-project", *options]
+    command = [str(uv), "export", "--quiet", "--frozen", "--no-header", "--no-annotate", "--no-emit-project"]
+    command += ["--no-default-groups", *options]
     return subprocess.check_output(command, cwd=ROOT, text=True)
 
 

@@ -12,7 +12,7 @@ NETWORK, DATA = "socks", "PIL.Image, soundfile, pyarrow.parquet"
 MODULES = {
     "north-gateway": NETWORK,
     "north-device-1": f"{NETWORK}, {DATA}",
-    "operator": f"{NETWORK}, {DATA}, distributed, mlflow, pkcs11, psycopg, s3fs",
+    "operator": f"{NETWORK}, {DATA}, pkcs11, psycopg, s3fs",
 }
 
 

@@ -18,7 +18,7 @@ NETWORK, DATA = ("proxy",), ("audio", "images", "parquet")
 IMAGES = {
     "gateway": NETWORK,
     "device": (*NETWORK, *DATA),
-    "coordinator": (*NETWORK, *DATA, "dask", "mlflow", "pkcs11", "postgres", "privacy", "s3"),
+    "coordinator": (*NETWORK, *DATA, "pkcs11", "postgres", "privacy", "s3"),
 }
 
 
@@ -37,8 +37,8 @@ def test_an_image_pins_every_extra_of_its_role(role: str) -> None:
 
 
 def test_every_extra_is_in_an_image_or_explicitly_excluded() -> None:
-    too_large = {"model", "torch"}
-    for_workstations = {"demo", "dev", "executors", "micro", "mutants", "notebook", "tensorboard"}
+    too_large = {"dask", "mlflow", "model", "torch"}
+    for_workstations = {"demo", "notebook", "tensorboard"}
     assert set(PROJECT["optional-dependencies"]) == too_large.union(for_workstations, IMAGES, *IMAGES.values())
 
 

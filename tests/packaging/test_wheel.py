@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -65,6 +66,29 @@ def test_the_wheel_links_to_the_repository_that_built_the_release(wheel: zipfile
     lines = wheel.read(name).decode().splitlines()
     assert "Project-URL: Source, https://github.com/Example/fleetfed" in lines
     assert "Project-URL: Documentation, https://example.github.io/fleetfed/" in lines
+
+
+def test_a_release_names_no_page_by_a_path_that_only_a_clone_has(wheel: zipfile.ZipFile) -> None:
+    assert len(set(wheel.namelist())) == len(wheel.namelist())
+    text = b"".join(wheel.read(name) for name in wheel.namelist() if name.endswith((".py", ".js", "METADATA"))).decode()
+    assert not re.findall(r"docs/\S+\.md", text)
+    pages = set(re.findall(r"https://example.github.io/fleetfed/([\w/-]+)/", text))
+    assert "how-to/data" in pages
+    assert not [page for page in pages if not (ROOT / "docs" / f"{page}.md").exists()]
+
+
+def test_the_package_page_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
+    (name,) = (name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))
+    links = re.findall(r"\]\((.+?)\)", wheel.read(name).decode())
+    assert "https://github.com/Example/fleetfed/raw/HEAD/docs/images/dashboard.png" in links
+    assert all(link.startswith("https://") for link in links)
+
+
+def test_the_source_archive_has_every_tracked_file_except_those_for_git_hosting(wheel: zipfile.ZipFile) -> None:
+    tracked = run(require("git"), "ls-files", cwd=ROOT).splitlines() if (ROOT / ".git").exists() else ["Makefile"]
+    (source,) = Path(str(wheel.filename)).parent.glob("*/pyproject.toml")
+    needed = [name for name in tracked if not name.startswith((".github/", ".pre-commit"))]
+    assert not [name for name in needed if not (source.parent / name).exists()]
 
 
 def test_every_entry_point_runs_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
