@@ -16,8 +16,9 @@ from fleetfed.shared.system.files import write_atomic
 
 @click.command(
     epilog=output.example(
+        "fleetfed bench flox",
         "fleetfed bench wearables --data ADL_Dataset.zip",
-        "fleetfed bench fedkeeper --data mnist.npz --table optimizers --set epochs=5 --set rounds=50",
+        "fleetfed bench fedkeeper --data mnist.npz --table cnn",
     )
 )
 @click.argument("paper", type=click.Choice(["fedkeeper", "flox", "wearables"]))
@@ -26,9 +27,7 @@ from fleetfed.shared.system.files import write_atomic
     type=click.Path(path_type=Path),
     help="Path of the downloaded dataset. If it is missing, download instructions are printed.",
 )
-@click.option(
-    "--table", "names", multiple=True, help="Produce only this table.  [default: all tables that finish within minutes]"
-)
+@click.option("--table", "names", multiple=True, help="Produce only this table.  [default: all]")
 @click.option("--model", help="Use a different model with the same input, specified as in `fleetfed simulate`.")
 @click.option(
     "--set",
@@ -60,9 +59,11 @@ def bench(
 ) -> None:
     """Reproduce a paper's experiments in a simulated fleet.
 
-    The experiments compare federated, centralized and local-only training with the same amount of work. Each table is
-    written as Markdown and as a plot. If a run is interrupted, repeat the command to resume it. See docs/benchmarks.md
-    for the results.
+    FLoX and FedKeeper run in the papers' own settings, and show the published result too. They take from half an hour
+    to several hours of CPU time. Wearables compares the fleet with central and local-only training.
+
+    Each table is written as Markdown and as a plot. If a run is interrupted, repeat the command to resume it. See
+    docs/benchmarks.md for the results.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
@@ -82,8 +83,10 @@ def bench(
         chosen.load(data, seed), out / "rows", seed=seed, show=lambda line: click.echo(line, err=True)
     )
     results = {}
-    for name in names or [name for name, table in chosen.tables.items() if not table.on_request]:
+    for name in names or chosen.tables:
         table = replace(chosen.tables[name], model=model or chosen.tables[name].model)
+        if changes or model:
+            table = replace(table, title=f"{table.title}; changed by --set or --model")
         results[name] = rows = measuring.measure(table, changes)
         text = report.markdown(table, rows)
         write_atomic(out / f"{name}.md", text.encode())

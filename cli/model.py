@@ -184,8 +184,8 @@ def build(
     """Build a trainable model file and its model card.
 
     SOURCE is an ordinary .tflite file, a .keras or .h5 file, file.py:function, module:function, or the name of a
-    built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist). It may also be a .toml file that describes sensor
-    channels (docs/how-to/sensors.md). Only Keras models need TensorFlow.
+    built-in model (digits, fedkeeper_cnn, fedkeeper_dense, flox_cnn, wrist). It may also be a .toml file that
+    describes sensor channels (docs/how-to/sensors.md). Only Keras models need TensorFlow.
 
     An .npz or .safetensors file of named weights becomes a model for a custom trainer (docs/how-to/trainers.md).
 

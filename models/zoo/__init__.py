@@ -19,7 +19,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import compression
 
-NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "wrist")
+NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "flox_cnn", "wrist")
 
 
 def load_card(name: str) -> ModelCard:

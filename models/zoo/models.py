@@ -53,6 +53,22 @@ def fedkeeper_dense() -> keras.Model:
     )
 
 
+def flox_cnn() -> keras.Model:
+    """FLoX's CNN for Fashion-MNIST: 34,826 parameters, no padding."""
+    return keras.Sequential(
+        [
+            keras.Input((28, 28, 1)),
+            _L.Conv2D(32, 3, activation="relu", name="conv1"),
+            _L.MaxPooling2D(2, name="pool1"),
+            _L.Conv2D(64, 3, activation="relu", name="conv2"),
+            _L.MaxPooling2D(2, name="pool2"),
+            _L.Flatten(name="flatten"),
+            _L.Dense(10, activation="softmax", name="scores"),
+        ],
+        name="flox_cnn",
+    )
+
+
 def wrist() -> keras.Model:
     """Conv1D net for windows of a wrist accelerometer: 128 samples of 3 axes (in g), 14 activities."""
     return keras.Sequential(

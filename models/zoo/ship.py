@@ -17,12 +17,13 @@ from fleetfed.shared.model.series import Channel, Series
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import compression
 
-BATCH = {"digits": 16, "fedkeeper_cnn": 10, "fedkeeper_dense": 10, "wrist": 16}
-"""FedKeeper's paper trains with batches of 10."""
+BATCH = {"digits": 16, "fedkeeper_cnn": 10, "fedkeeper_dense": 10, "flox_cnn": 32, "wrist": 16}
+"""FedKeeper's paper trains with batches of 10. FLoX's model gets Keras's default."""
 INPUTS: dict[str, tuple[tuple[float, float], str]] = {
     "digits": ((0.0, 1.0), "brightness"),
     "fedkeeper_cnn": ((0.0, 1.0), "brightness"),
     "fedkeeper_dense": ((0.0, 1.0), "brightness"),
+    "flox_cnn": ((0.0, 1.0), "brightness"),
     "wrist": ((-1.5, 1.5), "g"),
 }
 """Range and unit of the values that each model takes."""

@@ -9,11 +9,18 @@ from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.table import read_weights, split_weights
 
-PARAMETERS = {"digits": 6_090, "fedkeeper_cnn": 582_026, "fedkeeper_dense": 397_510, "wrist": 18_622}
+PARAMETERS = {
+    "digits": 6_090,
+    "fedkeeper_cnn": 582_026,
+    "fedkeeper_dense": 397_510,
+    "flox_cnn": 34_826,
+    "wrist": 18_622,
+}
 SHAPES = {
     "digits": ((8, 8, 1), 10),
     "fedkeeper_cnn": ((28, 28, 1), 10),
     "fedkeeper_dense": ((28, 28, 1), 10),
+    "flox_cnn": ((28, 28, 1), 10),
     "wrist": ((128, 3), 14),
 }
 HIDDEN_INPUTS = {"fedkeeper_cnn": 1024, "fedkeeper_dense": 784}

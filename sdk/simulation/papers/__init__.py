@@ -1,4 +1,4 @@
 """`fleetfed bench`: the experiments of published papers, in simulated fleets; docs/benchmarks.md has the results.
 
-`papers` lists the tables, `datasets` reads the data, `measure` trains each row, and `report` writes tables and plots.
+`tables` has the settings, `datasets` reads the data, `measure` trains each row, and `report` writes tables and plots.
 """

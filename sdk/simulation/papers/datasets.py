@@ -24,6 +24,10 @@ MNIST: Final = (
     "Download https://storage.googleapis.com/tensorflow/tf-keras-datasets/mnist.npz, or use a directory with the IDX "
     "files of MNIST or Fashion-MNIST"
 )
+FASHION_MNIST: Final = (
+    "Install Debian's package dataset-fashion-mnist, or use a directory with the four files from "
+    "https://github.com/zalandoresearch/fashion-mnist"
+)
 HMP: Final = "Download HMP from https://archive.ics.uci.edu/dataset/283, and use the .zip or the unpacked directory"
 _RECORDING: Final = re.compile(r"(?:^|/)(?P<activity>[^/]+)/Accelerometer-[^/]*-(?P<volunteer>[fm]\d+)[^/-]*\.txt$")
 _LARGEST_RECORDING: Final = 10_000_000
@@ -38,19 +42,18 @@ class FleetExamples:
     test: Examples
 
 
-def mnist(path: Path, seed: int, *, devices: int, by: str, examples: int | None = None) -> FleetExamples:
+def mnist(path: Path, seed: int, *, devices: int, by: str) -> FleetExamples:
     """Partition the training images among devices, as float32 of shape (n, 28, 28, 1) in 0..1.
 
     Args:
         path: see `MNIST`.
         seed, devices, by: the same as for `partition`.
-        examples: the number of examples to use from the start, or None for all.
 
     Raises:
         ConfigError: the files are missing or corrupt.
     """
     (x, y), test = _images(path, "train", "train"), _images(path, "test", "t10k")
-    return FleetExamples(partition(x[:examples], y[:examples], devices=devices, by=by, seed=seed), test)
+    return FleetExamples(partition(x, y, devices=devices, by=by, seed=seed), test)
 
 
 def _images(path: Path, part: str, prefix: str) -> Examples:

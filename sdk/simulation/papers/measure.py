@@ -19,6 +19,7 @@ from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, Stage
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
+from fleetfed.sdk.settings import nest
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples
 from fleetfed.sdk.simulation.papers.tables import Settings, Table
 from fleetfed.sdk.simulation.simulate import simulate
@@ -28,6 +29,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire.messages import Optimizer, Training
 
+FEDERATED: Final = "FleetFed"
 _SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
 _FAST: Final = 0.8
 """Part of its work that a baseline does at Keras's default rate; the lower one then lets it settle."""
@@ -40,7 +42,7 @@ class Measured:
     Attributes:
         accuracy: test accuracy. The local-only baseline has one value, the devices' final mean.
         examples: examples trained on in the round, over all epochs and devices.
-        bytes_up, bytes_down, fleet_seconds: as in a `Run`; empty where nothing is federated.
+        bytes_up, bytes_down: as in a `Run`; empty where nothing is federated.
         rounds_of: the number of rounds that each device took part in.
     """
 
@@ -48,7 +50,6 @@ class Measured:
     examples: list[int]
     bytes_up: list[int] = field(default_factory=list)
     bytes_down: list[int] = field(default_factory=list)
-    fleet_seconds: list[float] = field(default_factory=list)
     rounds_of: dict[str, int] = field(default_factory=dict)
 
 
@@ -69,22 +70,21 @@ class Bench:
             self._fingerprint.update(np.ascontiguousarray(array).data)
 
     def measure(self, table: Table, changes: Settings) -> dict[str, Measured]:
-        """Return the rows of a table by name; ``changes`` replace the settings that all of its rows have.
+        """Return the rows of a table by name; ``changes`` override its settings.
 
         Raises:
             ConfigError, StepError: as `simulate`.
         """
-        start, rows = as_run(table.model, seed=self._seed), {}
-        for name, own in table.rows.items():
-            stages = [{**table.settings, **changes, **own}]
-            if table.later is not None:
-                stages.append({**stages[0], **table.later, **changes})
-            key = [start.sha256, table.speeds, stages]
-            rows[name] = self._kept(name, key, partial(self._federated, start, table, stages))
-            if table.baselines and CENTRAL not in rows:
-                for baseline, train in ((CENTRAL, self._central), (ALONE, self._alone)):
-                    work = partial(train, start, rows[name])
-                    rows[baseline] = self._kept(baseline, [*key, baseline], work)
+        start = as_run(table.model, seed=self._seed)
+        stages = [_changed(table.settings, changes)]
+        if table.later is not None:
+            stages.append(_changed({**table.settings, **table.later}, changes))
+        key = [start.sha256, stages]
+        federated = self._kept(FEDERATED, key, partial(self._federated, start, stages))
+        rows = {FEDERATED: federated}
+        if table.baselines:
+            for name, train in ((CENTRAL, self._central), (ALONE, self._alone)):
+                rows[name] = self._kept(name, [*key, name], partial(train, start, federated))
         return rows
 
     def _path(self, key: object, suffix: str) -> Path:
@@ -104,24 +104,17 @@ class Bench:
         self._show(f"{name}: already measured")
         return kept
 
-    def _federated(self, run: Run, table: Table, stages: Sequence[Settings]) -> Measured:
-        classes = dict(zip(self._data.devices, itertools.cycle(table.speeds), strict=False))
-
-        def pace(device: str, _round: int) -> float:
-            return table.speeds[classes[device]]
-
+    def _federated(self, run: Run, stages: Sequence[Settings]) -> Measured:
         common: dict[str, Any] = {
             "validation": self._data.test,
             "holdout": 0,
             "seed": self._seed,
-            "device_labels": {device: {"class": name} for device, name in classes.items()},
-            "pace": pace if classes else None,
             "progress": False,
             "stop": lambda row: self._show(f"  {progress_line(row)}"),
         }
         checkpoints = []
         for settings in stages:
-            checkpoints.append(self._path([run.sha256, table.speeds, settings], ".checkpoint"))
+            checkpoints.append(self._path([run.sha256, settings], ".checkpoint"))
             common["checkpoint"] = None if "privacy" in settings else checkpoints[-1]
             run = simulate(run, self._data.devices, **common | dict(settings))
         for path in checkpoints:
@@ -132,13 +125,10 @@ class Bench:
         columns = {}
         for name in ("accuracy", "examples", "bytes_up", "bytes_down"):
             columns[name] = [row[name] or 0 for row in made]
-        fleet_seconds = []
         rounds_of: Counter[str] = Counter()
         for row in made:
             rounds_of.update(row["participants"])
-            if classes:
-                fleet_seconds.append(row["fleet_seconds"])
-        return Measured(**columns, fleet_seconds=fleet_seconds, rounds_of=dict(rounds_of))
+        return Measured(**columns, rounds_of=dict(rounds_of))
 
     def _central(self, start: Run, federated: Measured) -> Measured:
         data = baselines.pool([Dataset(x, y) for x, y in self._data.devices.values()])
@@ -169,3 +159,11 @@ class Bench:
         for model in itertools.islice(models, 1, None, 2):
             result = model.evaluate(*self._data.test)
             yield result.score_sum / result.examples
+
+
+def _changed(settings: Settings, changes: Settings) -> Settings:
+    """Apply changes, in which ``epochs`` and ``training.epochs`` are the same setting."""
+    changed = nest(settings)
+    for name, value in nest(changes).items():
+        changed[name] = changed.get(name, {}) | value if name == "training" else value
+    return changed

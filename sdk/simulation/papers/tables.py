@@ -1,9 +1,10 @@
-"""The tables of each paper: its data, its model, and the settings of each row."""
+"""The tables of each paper: its data, its model, its settings and its published result."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -14,30 +15,39 @@ Settings = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table:
-    """One table with its plot.
+class Published:
+    """A paper's own result.
 
     Attributes:
-        title: what is compared.
+        accuracy: its test accuracy, from 0 to 1.
+        rounds: the rounds that it took.
+        device_bytes: its traffic per device and round, or None if that is not compared.
+    """
+
+    accuracy: float
+    rounds: int
+    device_bytes: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """One experiment, which gives a table and a plot.
+
+    Attributes:
+        title: a summary of the setting.
         model: the name of a built-in model.
-        settings: arguments of `simulate` that all rows have.
-        rows: further arguments, by the name of the row.
-        later: arguments for more rounds, which follow those of each row; None for none.
-        baselines: whether to add the centralized and local-only baselines, with the work of the first row.
-        speeds: seconds per batch by class of device; devices get the classes in turn, as their label ``class``.
-        marks: accuracies for which to report the first round that reaches them.
-        on_request: whether it is slow, and so runs only if it is named.
+        settings: the arguments of `simulate`.
+        later: the changed arguments of further rounds, if there are any.
+        baselines: whether to add the centralized and local-only baselines, with the same work.
+        published: the paper's result, if it has one for this experiment.
     """
 
     title: str
     model: str
     settings: Settings
-    rows: Mapping[str, Settings] = field(default_factory=lambda: {"federated": {}})
     later: Settings | None = None
     baselines: bool = False
-    speeds: Mapping[str, float] = field(default_factory=dict)
-    marks: tuple[float, ...] = ()
-    on_request: bool = False
+    published: Published | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +55,7 @@ class Paper:
     """The experiments that reproduce one paper.
 
     Attributes:
-        file: the usual file name of its dataset.
+        file: the usual path of its dataset.
         download: where to download the dataset.
         load: reads the dataset from a path, and partitions it with a seed.
         tables: the tables, by name.
@@ -57,84 +67,39 @@ class Paper:
     tables: Mapping[str, Table]
 
 
-_ADAM: Final = {"optimizer": "adam", "learning_rate": 0.001}
-_SGD: Final = {"optimizer": "sgd", "learning_rate": 0.05, "momentum": 0.0}
+# Both papers wait for every device to finish its epochs.
+_COMMON: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0}
 
-_FEDKEEPER: Final = {"rounds": 15, "fraction": 0.2, **_ADAM}
+
+def _fedkeeper(model: str, *, rounds: int) -> Table:
+    """Return an experiment that ends at the paper's accuracy, or after 1.5 times its rounds."""
+    published = Published(accuracy=0.95, rounds=rounds)
+    return Table(
+        title="MNIST: 100 devices with two shards each, five epochs a round",
+        model=model,
+        settings={"rounds": math.ceil(1.5 * rounds), "target": published.accuracy, "epochs": 5, **_COMMON},
+        published=published,
+    )
+
+
 FEDKEEPER: Final = Paper(
     file="mnist.npz",
     download=datasets.MNIST,
     load=partial(datasets.mnist, devices=100, by="shards"),
-    tables={
-        "baselines": Table(
-            title="100 devices with two digits each, 20 in a round",
-            model="fedkeeper_dense",
-            settings=_FEDKEEPER,
-            baselines=True,
-        ),
-        "optimizers": Table(
-            title="The devices' optimizer",
-            model="fedkeeper_dense",
-            settings=_FEDKEEPER,
-            rows={"Adam": {}, "Nadam": {"optimizer": "nadam"}, "SGD": _SGD},
-        ),
-        "clients": Table(
-            title="Devices in a round",
-            model="fedkeeper_dense",
-            settings=_FEDKEEPER,
-            rows={f"{count} of 100": {"fraction": count / 100} for count in (10, 20, 50, 100)},
-        ),
-        "cnn": Table(
-            title="The CNN with five local epochs: 11 rounds of 30 devices, then rounds of all 100",
-            model="fedkeeper_cnn",
-            settings={
-                "rounds": 11,
-                "epochs": 5,
-                "fraction": 0.3,
-                "server": {"name": "momentum", "beta1": 0.7},
-                **_SGD,
-            },
-            later={
-                "rounds": 59,
-                "fraction": 1.0,
-                "learning_rate": 0.005,
-                "server": {"name": "adam", "learning_rate": 0.002, "tau": 1e-5},
-            },
-            marks=(0.95, 0.99),
-            on_request=True,
-        ),
-    },
+    tables={"dense": _fedkeeper("fedkeeper_dense", rounds=91), "cnn": _fedkeeper("fedkeeper_cnn", rounds=13)},
 )
-"""Chadha, Jindal, Gerndt 2020, "Toward Federated Learning using FaaS Fabric"."""
+"""Chadha, Jindal, Gerndt 2020, "Towards Federated Learning using FaaS Fabric"."""
 
-_FLOX: Final = {"rounds": 8, "epochs": 4, "time_budget_factor": 0, **_ADAM}
-_SPEEDS: Final = {"pc": 0.02, "pi4": 0.07, "pi3": 0.12, "zero": 0.2}
-_EPOCHS: Final = {"pc": 10, "pi4": 3, "pi3": 2, "zero": 1}
 FLOX: Final = Paper(
-    file="mnist.npz",
-    download=datasets.MNIST,
-    load=partial(datasets.mnist, devices=10, by="iid", examples=4000),
+    file="/usr/share/datasets/fashion-mnist",
+    download=datasets.FASHION_MNIST,
+    load=partial(datasets.mnist, devices=10, by="iid"),
     tables={
-        "baselines": Table(
-            title="10 devices with 400 random examples each",
-            model="fedkeeper_dense",
-            settings=_FLOX,
-            speeds=_SPEEDS,
-            baselines=True,
-        ),
-        "balancing": Table(
-            title="Work for devices of four speeds, the slowest ten times slower than the fastest",
-            model="fedkeeper_dense",
-            settings=_FLOX,
-            speeds=_SPEEDS,
-            rows={
-                "4 epochs for all": {},
-                "1 to 10 epochs by class": {
-                    "training_for": [{"labels": {"class": name}, "epochs": count} for name, count in _EPOCHS.items()],
-                    "policy": {"same_work": False},
-                },
-                "4 epochs, cut to 8 s": {"seconds": 8},
-            },
+        "fashion": Table(
+            title="Fashion-MNIST: 10 devices, each with 200 fresh samples and 20 epochs a round",
+            model="flox_cnn",
+            settings={"rounds": 20, "samples": 200, "epochs": 20, **_COMMON},
+            published=Published(accuracy=0.86, rounds=20, device_bytes=550_000),
         ),
     },
 )

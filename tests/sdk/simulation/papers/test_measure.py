@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 from fleetfed_testing.simulated_digits import X, Y
 
+from fleetfed import partition
 from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples
 from fleetfed.sdk.simulation.papers.measure import Bench, Measured
-from fleetfed.sdk.simulation.papers.tables import FLOX, Table
+from fleetfed.sdk.simulation.papers.tables import Table
 from fleetfed.shared.errors import ConfigError
 
 DATA = FleetExamples(devices={"a": (X[:32], Y[:32]), "b": (X[32:48], Y[32:48])}, test=(X[48:80], Y[48:80]))
@@ -30,43 +31,49 @@ def measure(
 def test_the_baselines_train_on_as_many_examples_as_the_fleet(tmp_path: Path) -> None:
     rows, _ = measure(tmp_path, replace(TABLE, baselines=True), epochs=2)
     assert {name: row.examples for name, row in rows.items()} == {
-        "federated": [96, 96],
+        "FleetFed": [96, 96],
         CENTRAL: [96, 96],
         ALONE: [192],
     }
     assert [len(row.accuracy) for row in rows.values()] == [2, 2, 1]
-    assert rows["federated"].rounds_of == {"a": 2, "b": 2}
+    assert rows["FleetFed"].rounds_of == {"a": 2, "b": 2}
 
 
 def test_a_row_without_a_mode_uses_secure_aggregation(tmp_path: Path) -> None:
-    table = replace(TABLE, rows={"default": {}, "secure": {"mode": "secure"}, "plain": {"mode": "plain"}})
-    rows, _ = measure(tmp_path, table, rounds=1)
-    assert rows["default"].bytes_up == rows["secure"].bytes_up
-    assert rows["default"].bytes_up != rows["plain"].bytes_up
+    def sent(**changes: Any) -> list[int]:
+        return measure(tmp_path, rounds=1, **changes)[0]["FleetFed"].bytes_up
+
+    assert sent() == sent(mode="secure") != sent(mode="plain")
 
 
-def test_the_policy_allows_every_row_that_balances_the_work(tmp_path: Path) -> None:
-    table = replace(FLOX.tables["balancing"], model="digits")
-    rows, _ = measure(tmp_path, table, rounds=1, workers=1)
-    assert [row.examples for row in rows.values()] == [[4 * 48], [10 * 32 + 3 * 16], [4 * 48]]
+def test_central_training_beats_the_fleet_which_beats_each_device_alone(tmp_path: Path) -> None:
+    data = FleetExamples(partition(X[:600], Y[:600], devices=5, by="shards"), (X[600:900], Y[600:900]))
+    table = replace(TABLE, baselines=True)
+    rows, _ = measure(tmp_path, table, data=data, rounds=8, epochs=2, optimizer="adam", learning_rate=0.001)
+    federated, central, alone = (row.accuracy[-1] for row in rows.values())
+    assert alone < federated < central
+
+
+def test_a_nested_change_overrides_the_tables_setting(tmp_path: Path) -> None:
+    table = replace(TABLE, settings={"rounds": 1, "epochs": 5, "samples": 8})
+    assert measure(tmp_path, table, training={"epochs": 2})[0]["FleetFed"].examples == [2 * 2 * 8]
 
 
 def test_a_row_is_reused_only_for_the_same_data_seed_and_settings(tmp_path: Path) -> None:
     first, _ = measure(tmp_path, rounds=1)
-    assert measure(tmp_path, rounds=1) == (first, ["federated: already measured"])
+    assert measure(tmp_path, rounds=1) == (first, ["FleetFed: already measured"])
     changes: list[dict[str, Any]] = [{"epochs": 2}, {"seed": 2}, {"data": replace(DATA, test=(X[:8], Y[:8]))}]
     for change in changes:
-        assert measure(tmp_path, rounds=1, **change)[1][0] == "federated:"
+        assert measure(tmp_path, rounds=1, **change)[1][0] == "FleetFed:"
     for path in tmp_path.glob("*.json"):
         path.write_text("{")
     assert measure(tmp_path, rounds=1)[0] == first
 
 
 def test_later_rounds_follow_with_their_own_settings_and_leave_no_checkpoint(tmp_path: Path) -> None:
-    table = replace(TABLE, later={"rounds": 1, "epochs": 3}, speeds={"fast": 0.1, "slow": 1.0})
+    table = replace(TABLE, later={"rounds": 1, "epochs": 3})
     (row,) = measure(tmp_path, table, time_budget_factor=0)[0].values()
     assert row.examples == [48, 48, 144]
-    assert row.fleet_seconds[2] == pytest.approx(3 * row.fleet_seconds[0])
     assert [path.suffix for path in tmp_path.iterdir()] == [".json"]
 
 

@@ -1,14 +1,18 @@
-"""What a table says of the accuracies that it marks."""
+"""A table compares a run with the paper's result."""
 
 from __future__ import annotations
 
+import pytest
+
 from fleetfed.sdk.simulation.papers import report
 from fleetfed.sdk.simulation.papers.measure import Measured
-from fleetfed.sdk.simulation.papers.tables import Table
+from fleetfed.sdk.simulation.papers.tables import Published, Table
 
 
-def test_accuracy_milestone_shows_first_round_and_cumulative_traffic() -> None:
-    table = Table(title="Marks", model="digits", settings={}, marks=(0.95, 0.99))
+@pytest.mark.parametrize(("percent", "reached"), [(95, "2"), (99, "MISSED")])
+def test_table_shows_the_paper_and_the_first_round_that_reaches_it(percent: int, reached: str) -> None:
+    published = Published(accuracy=percent / 100, rounds=13, device_bytes=9000)
+    table = Table(title="Digits", model="digits", settings={}, published=published)
     row = Measured(
         accuracy=[0.5, 0.95, 0.9899],
         examples=[10] * 3,
@@ -16,6 +20,7 @@ def test_accuracy_milestone_shows_first_round_and_cumulative_traffic() -> None:
         bytes_down=[5000] * 3,
         rounds_of={"d-01": 3},
     )
-    titles, _, cells = (map(str.strip, line.split("|")) for line in report.markdown(table, {"a": row}).splitlines()[2:])
-    found = dict(zip(titles, cells, strict=True))
-    assert (found["95 % in round"], found["99 % in round"]) == ("2 (3.0 kB up, 10.0 kB down)", "none")
+    lines = report.markdown(table, {"a": row}).splitlines()[-2:]
+    ours, theirs = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
+    assert ours == ["a", "99.0 %", "81.3 %", "3", reached, "30", "2.3 kB up, 5.0 kB down"]
+    assert theirs == ["The paper", f"{percent} %", "", "13", "", "", "9.0 kB"]
