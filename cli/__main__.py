@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+import warnings
 from typing import Final
 
 from fleetfed.shared.system import extras
@@ -32,6 +33,8 @@ def main() -> None:
     with extras.run_program("fleetfed", "coordinator"):
         from fleetfed.cli.app import main as run
 
+        # A user of the command has no use for the line of source code that Python adds.
+        warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
         run()
 
 

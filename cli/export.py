@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from pathlib import Path
-from typing import NotRequired, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 import click
 
@@ -13,7 +13,12 @@ from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system.console import printable
 from fleetfed.shared.system.output import format_size
+
+if TYPE_CHECKING:
+    from fleetfed.models.export.compare import Comparison
+    from fleetfed.shared.model.card import ModelCard
 
 
 class _Compared(TypedDict):
@@ -143,6 +148,16 @@ def export(
         _print_comparison(compared, title=f"On the examples of {data}:")
 
 
+def _read_examples(data: Path, card: ModelCard) -> Comparison:
+    from fleetfed.models.export.compare import Comparison
+
+    comparison = Comparison(data, card)
+    for note in comparison.notes:
+        click.echo(f"Warning: {printable(note)}", err=True)
+    click.echo(f"Scoring {comparison.examples:,} examples.", err=True)
+    return comparison
+
+
 def _print_comparison(compared: list[_Compared], *, title: str) -> None:
     rows = []
     for row in compared:
@@ -183,7 +198,6 @@ async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) 
 def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _Facts:
     """Write the original file with the trained weights; return the facts to print."""
     from fleetfed.models import tflite_source
-    from fleetfed.models.export.compare import Comparison
     from fleetfed.models.importer.original import predict_batches
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.model.interpreter import Model
@@ -198,7 +212,7 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
     if written.warning:
         facts["warning"] = written.warning
     if data is not None:
-        comparison = Comparison(data, card)
+        comparison = _read_examples(data, card)
         with Model(trained, card) as model:
             rows = (
                 ("original", original, comparison.measure(partial(predict_batches, original, card))),
@@ -248,12 +262,11 @@ def _write(
         return {"card": out.with_suffix(".card"), "bytes": len(trained)}
     if not card.signatures:
         raise ConfigError(f"model {card.name} has weights but no TFLite graph. Export it with --trainable.")
-    from fleetfed.models.export.compare import Comparison
     from fleetfed.models.export.inference import inference_card, make_inference_file
 
     plain = make_inference_file(trained)
     files = {"float32": plain}
-    comparison = None if data is None else Comparison(data, card)
+    comparison = None if data is None else _read_examples(data, card)
     if int8:
         from fleetfed.models.export.integer import make_integer_file
 

@@ -16,6 +16,8 @@ _MOST_BYTES: Final = 1 << 20
 _MOST_NAMES: Final = 65_536
 _MOST_PACKED: Final = 32
 _LONGEST_NAME: Final = 100
+_WITH_GAPS: Final = 1.2
+"""The most classes per line of a numbered file. Sparser numbers are more likely parts of the names."""
 _NUMBERED: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
 _BOUNDED_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 """`zipfile` unpacks the other methods without a limit."""
@@ -68,10 +70,12 @@ def _without_numbers(lines: list[str]) -> list[str]:
     """Return the names in the order of their numbers, if the lines count from 0 or from 1. Else return the lines."""
     numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED.fullmatch, lines) if match}
     is_counted = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
+    # COCO's lists omit the numbers of ten unused classes.
+    has_gaps = len(numbered) == len(lines) and 0 in numbered and max(numbered) < _WITH_GAPS * len(lines)
     # In "1 euro" and "2 euro", the number is the name.
-    if not is_counted or len(set(numbered.values())) <= len(lines) / 2:
+    if not (is_counted or has_gaps) or len(set(numbered.values())) <= len(lines) / 2:
         return lines
-    return [numbered[number] for number in sorted(numbered)]
+    return [numbered.get(number, "???") for number in range(min(numbered), max(numbered) + 1)]
 
 
 def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, ...]:

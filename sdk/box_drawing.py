@@ -27,11 +27,12 @@ _LINE_HEIGHT: Final = 14
 
 
 class Sample(NamedTuple):
-    """One picture as the model takes it, the rows of its target, and its detections."""
+    """One picture as the model takes it, the rows of its target, its detections, and its device's name."""
 
     x: Array
     labels: Array
     detections: Array
+    device: str = ""
 
 
 def save_drawing(samples: Sequence[Sample], card: ModelCard, directory: Path) -> Path:
@@ -73,6 +74,7 @@ def _draw(sample: Sample, card: ModelCard) -> Image:
         _draw_box(picture, row[1:], objects.name_of(int(row[0])), is_label=True)
     for label, score, box in sample.detections:
         _draw_box(picture, box, f"{objects.name_of(label)} {score:.2f}", is_label=False)
+    _write(picture, (0, 0), sample.device, "white")
     return picture
 
 
@@ -83,12 +85,20 @@ def _draw_box(picture: Image, box: Array, caption: str, *, is_label: bool) -> No
     center, half = box[:2], np.abs(box[2:]) / 2
     corners = np.nan_to_num([center - half, center + half]).clip(0, 1) * picture.size
     left, top, right, bottom = corners.ravel().tolist()
-    color, width, y = (LABEL_COLOR, 3, top - _LINE_HEIGHT) if is_label else (DETECTION_COLOR, 1, bottom)
-    pen = ImageDraw.Draw(picture)
-    pen.rectangle((left, top, right, bottom), outline=color, width=width)
+    color, width, y = (LABEL_COLOR, 4, top - _LINE_HEIGHT) if is_label else (DETECTION_COLOR, 2, bottom)
+    ImageDraw.Draw(picture).rectangle((left, top, right, bottom), outline=color, width=width)
+    _write(picture, (left, min(max(y, 0), picture.height - _LINE_HEIGHT)), caption, color)
+
+
+def _write(picture: Image, corner: tuple[float, float], caption: str, color: str) -> None:
+    """Write on a black background, which keeps the text legible on any picture."""
+    from PIL import ImageDraw
+
     # Pillow's fallback font has only these characters.
     text = caption.encode("latin-1", "replace").decode("latin-1")
-    pen.text((left, min(max(y, 0), picture.height - _LINE_HEIGHT)), text, fill=color)
+    pen = ImageDraw.Draw(picture)
+    pen.rectangle(pen.textbbox(corner, text), fill="black")
+    pen.text(corner, text, fill=color)
 
 
 def _as_rgb(x: Array, described: Input) -> Array:

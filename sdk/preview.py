@@ -84,7 +84,7 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     notes: list[str] = []
     parts = _read(sources, card, notes)
     if card.objects:
-        return replace(_preview_objects(_open(file, card), card.objects, parts, len(sources)), notes=notes)
+        return replace(_preview_objects(_open(file, card), card.objects, parts, list(sources)), notes=notes)
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
         return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
@@ -128,31 +128,33 @@ def _open(file: bytes, card: ModelCard) -> Model | OrdinaryModel:
     return OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
 
 
-def _preview_objects(model: Model | OrdinaryModel, objects: Objects, parts: Iterator[Dataset], devices: int) -> Preview:
+def _preview_objects(
+    model: Model | OrdinaryModel, objects: Objects, parts: Iterator[Dataset], devices: Sequence[str]
+) -> Preview:
     """Score an object detector. A low score stops nothing, because it is usual for a stock file on new pictures."""
     rng = np.random.default_rng(0)
     lines: list[str] = []
     pictures: list[Matches] = []
     samples: list[Sample] = []
     counts: Counter[int] = Counter()
-    for data in parts:
+    for device, data in zip(devices, parts, strict=True):
         lines = lines or list(_describe_pictures(model.card, data))
         counts.update(labeled(np.concatenate(data.y))[:, 0].astype(int).tolist())
         own = []
-        for index in rng.permutation(len(data))[: math.ceil(_MOST_DETECTED / devices)]:
+        for index in rng.permutation(len(data))[: math.ceil(_MOST_DETECTED / len(devices))]:
             x, y = data.batch(index[None])
             outputs = model.infer(x)
             pictures += match(outputs, y, objects)
-            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, SHOWN_SCORE)))
+            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, SHOWN_SCORE), device))
         own.sort(key=lambda each: not len(each.labels))
-        samples = (samples + own[: math.ceil(_MOST_DRAWN / devices)])[:_MOST_DRAWN]
+        samples = (samples + own[: math.ceil(_MOST_DRAWN / len(devices))])[:_MOST_DRAWN]
     listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MOST_LISTED))
     lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
     if scores := describe_detection_scores(measure_matches(pictures, objects).values):
-        lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}.")
+        lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}. So few are only a hint.")
     warnings = [
-        f"the trained class {printable(objects.name_of(each))} has no label, so the model would unlearn it. Check "
-        "--train-class, and the class numbers in the labels"
+        f"the trained class {printable(objects.name_of(each))} has no label, so the model would unlearn it. Label "
+        "pictures that show it, or check --train-class and the class numbers in the labels"
         for each in objects.trained
         if not counts[each]
     ]

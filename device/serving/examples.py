@@ -173,7 +173,14 @@ class Examples:
             latest = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
             # The examples of one call come from the same arrays, so they have the same form.
             found = _describe(examples[0])
-            if latest and found != (expected := _describe(store.unpack(latest[0]))):
+            stored = store.unpack(latest[0]) if latest else examples[0]
+            if _has_boxes(stored) and not _has_boxes(examples[0]):
+                raise ConfigError(
+                    f"{self._directory}: the stored examples have boxes, but the new one has none. Pass `boxes`, "
+                    "or `boxes=[]` for a picture without objects"
+                )
+            expected = _describe(stored)
+            if found != expected:
                 raise ConfigError(
                     f"{self._directory}: the stored examples have {expected}, but the new one has {found}. Convert it, "
                     "or call forget() to start again"
@@ -282,6 +289,10 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
             if not np.isfinite(stored[name]).all():
                 raise ConfigError(f"{name} contains NaN, infinity or a number that is too large. Skip this example")
     return stored
+
+
+def _has_boxes(example: Mapping[str, Array]) -> bool:
+    return example.keys() >= pack_boxes([]).keys()
 
 
 def _with_boxes(examples: list[dict[str, Array]], boxes: list[Boxes]) -> list[dict[str, Array]]:

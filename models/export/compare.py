@@ -31,6 +31,10 @@ class Comparison:
         path: typical examples, in any form that devices read.
         card: the trained model's card.
 
+    Attributes:
+        examples: the number of examples that are scored.
+        notes: what reading them has skipped or found odd.
+
     Raises:
         ConfigError: the examples cannot be read, or do not fit the model.
     """
@@ -40,6 +44,8 @@ class Comparison:
         chosen = np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES]
         self._data = data.take(chosen)
         self._card = card
+        self.examples = len(chosen)
+        self.notes = data.notes
         self._first: Array | None = None
 
     @cached_property

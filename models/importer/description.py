@@ -11,7 +11,7 @@ from fleetfed.models.importer.interface import End, describe_inputs, describe_ou
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.pixel_range import check_held, with_pixel_range
+from fleetfed.models.importer.pixel_range import check_held, note_difference, with_pixel_range
 from fleetfed.models.labels import packed_labels, read_label_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task, main_output
@@ -58,7 +58,10 @@ class Description:
         described = describe_input(inputs, options.input_range, options.input_unit, options.columns)
         pixels = described[0].pixel_rule
         if options.input_range is not None and pixels is not None:
-            check_held(network, next(iter(network.inputs.values())), pixels)
+            first = next(iter(network.inputs.values()))
+            check_held(network, first, pixels)
+            own, source = with_pixel_range(inputs[0], network, first, self._metadata.pixels.get(first), is_trained=True)
+            self.notes += note_difference(pixels, own.pixels, source)
         return described
 
     def outputs(self, network: Network) -> list[End]:
@@ -93,6 +96,9 @@ class Description:
                 names = self._packed_names(-1, count) or self._nearby_names(count)
         if len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background"):
             names = names[1:]
+        reasons = self.notes[earlier_notes:]
+        if reasons and not names and not all(map(str.isdecimal, self._options.train_classes)):
+            raise ConfigError(f"it has no class names. {' '.join(reasons)} Pass --label-file, or the classes' numbers")
         check_names(self._options.name, names, classes)
         return names
 

@@ -62,6 +62,16 @@ def check_held(network: Network, number: int, pixels: Pixels) -> None:
         )
 
 
+def note_difference(given: Pixels, own: Pixels | None, source: str) -> list[str]:
+    """Return a note if the user's range is not the one that `with_pixel_range` has found in the file."""
+    if own is None or not own.is_known or _matches(own.range, given):
+        return []
+    return [
+        f"--input-range is {given}, but the file suggests {own}, because {source}. "
+        "Omit the option, unless your application really scales pixels differently."
+    ]
+
+
 def _held_share(network: Network, number: int, pixels: Pixels) -> float:
     """Return the part of a pixel range, from 0 to 1, that an input's quantization does not clip."""
     black, white = pixels.range

@@ -18,7 +18,7 @@ from fleetfed.shared.data.box_names import Names, files_above, read_names
 from fleetfed.shared.data.files import Content, text_of
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.text_table import read_lines
+from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MOST_CLASSES
@@ -118,6 +118,17 @@ class _Labels:
     def notes(self) -> Iterator[str]:
         """Yield how the labels that were read have been interpreted."""
         objects = self._targets.objects
-        if self._unnamed and objects and objects.names:
+        if not (objects and objects.names):
+            return
+        if self._unnamed:
             meaning = ", ".join(f"{each} is {objects.name_of(each)!r}" for each in sorted(self._unnamed)[:3])
             yield f"the labels have no class names, so the model's numbers apply ({meaning}). Add a classes.txt"
+        lists = {each.file: each.by_number for each in self._names.values() if each}
+        for file, by_number in lists.items():
+            listed = {name.casefold() for name in by_number.values()}
+            missing = [name for name in map(objects.name_of, objects.trained) if name.casefold() not in listed]
+            if missing:
+                yield (
+                    f"{file} lacks {first_names(missing)}, which the model trains. Such objects in these pictures "
+                    "count as background. Label them too"
+                )

@@ -109,6 +109,11 @@ def _clip(target: Array) -> int:
 
 
 def _note_classes(counts: Counter[int], objects: Objects) -> Iterator[str]:
+    if not counts:
+        yield (
+            "no picture has a box. A fleet that trains only on false alarms learns to detect nothing. "
+            "Also label pictures with real objects, on this device or on others"
+        )
     others = sorted(counts.keys() - set(objects.trained))
     if not others:
         return

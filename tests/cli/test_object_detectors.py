@@ -46,6 +46,18 @@ def test_export_gives_three_scores_for_each_of_three_files(capsys) -> None:
     assert [(row["metric"], *row["others"]) for row in rows] == [("ap50", "precision", "recall")] * 3
 
 
+def test_export_reports_the_pictures_that_it_skips(capsys) -> None:
+    (write_export(Path("test"), *squares(10)) / "labels/000.txt").unlink()
+    assert run(["model", "export", str(model().save(Path())), "--data=test", "--out=new.tflite"]) == 0
+    assert re.search(r"(?s)Warning: .*label file.*Scoring 9 examples", capsys.readouterr().err)
+
+
+def test_a_class_name_is_rejected_with_the_reason_why_the_label_file_was_ignored(capsys) -> None:
+    write_files(Path(), pictures=1)
+    Path("labels.txt").write_text("person\ncar")
+    assert "has 2 names for 3 classes" in str(call(capsys, *CHECK))
+
+
 def test_export_in_another_format_is_rejected(capsys) -> None:
     code, said = call(capsys, "model", "export", str(model().save(Path())), "--int8", "--data=.", "--out=new.tflite")
     assert code == exits.CONFIG

@@ -121,3 +121,8 @@ def test_trained_head_with_a_constant_bias_counts_as_trained() -> None:
     graph.body.operators[0].inputs[2] = graph.add_constant(np.zeros(3, np.float32))
     built = imported(graph, objective="classification")
     assert not is_untrained(built.data, built.card)
+
+
+def test_numbered_file_with_a_few_gaps_keeps_each_number() -> None:
+    names = parse_labels("\n".join(f"{number}  kind{number}" for number in range(20) if number != 11).encode())
+    assert names[10:13] == ("kind10", "???", "kind12")

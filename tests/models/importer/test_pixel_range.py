@@ -77,3 +77,9 @@ def test_invalid_range_is_rejected(ends) -> None:
 def test_range_of_the_stored_integers_is_rejected() -> None:
     with pytest.raises(ConfigError, match="from 0 to 255, and cannot hold the range -128 to 127"):
         imported(classifier(limits=(0, 255)), input_range=(-128, 127))
+
+
+@pytest.mark.parametrize(("given", "differs"), [((0, 1), True), ((-1, 1), False)])
+def test_a_given_range_gets_a_note_if_the_file_suggests_another(given, differs) -> None:
+    notes = imported(classifier(limits=(-1, 127 / 128)), input_range=given).notes
+    assert any("but the file suggests" in each for each in notes) == differs

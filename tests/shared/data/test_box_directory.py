@@ -193,3 +193,11 @@ def test_list_of_another_split_names_the_classes_too(tmp_path: Path) -> None:
     (root / "labels/train").mkdir()
     (root / "labels/train/classes.txt").write_text("blue\ngreen\nred")
     np.testing.assert_array_equal(read(root).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
+
+
+def test_only_false_alarms_and_a_list_without_a_trained_class_get_notes(tmp_path: Path) -> None:
+    write_export(tmp_path, X, np.zeros_like(Y))
+    (tmp_path / "classes.txt").write_text("Red\ngreen")
+    notes = " ".join(read(tmp_path).notes)
+    assert "only on false alarms" in notes
+    assert "classes.txt lacks 'blue', which the model trains" in notes

@@ -46,3 +46,9 @@ def test_boxes_by_name_or_number_and_false_alarms_reach_the_device(tmp_path: Pat
 def test_invalid_boxes_are_rejected_when_added(tmp_path: Path, given: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         Examples(tmp_path).add(X[0], **given)
+
+
+def test_a_picture_without_boxes_is_rejected_without_advice_to_erase_the_store(tmp_path: Path) -> None:
+    Examples(tmp_path).extend(X, boxes=Y)
+    with pytest.raises(ConfigError, match=r"`boxes=\[\]` for a picture without objects$"):
+        Examples(tmp_path).add(X[0])

@@ -11,6 +11,7 @@ from fleetfed.shared.model.detections import overlaps
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed_testing.box_exports import write_export
 from fleetfed_testing.object_detectors import squares, ssd
+from fleetfed_testing.picture_models import metadata_with
 
 GUIDE = "how-to/object-detectors.md"
 _NAMES = "person\ncar\ndog\n"
@@ -19,7 +20,7 @@ _NAMES = "person\ncar\ndog\n"
 def write_files(home: Path, pictures: int = 150) -> None:
     """Write the guide's files. Red squares are people, and green ones are cars."""
     (home / "samples").mkdir(parents=True)
-    (home / "detect.tflite").write_bytes(ssd())
+    (home / "detect.tflite").write_bytes(ssd(metadata=metadata_with([0], [255])))
     (home / "labels.txt").write_text(_NAMES)
     for seed, name in enumerate(["test", *(f"cameras/camera-{number}" for number in range(1, 6))]):
         (write_export(home / name, *squares(pictures, seed)) / "classes.txt").write_text(_NAMES)

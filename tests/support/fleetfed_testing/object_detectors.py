@@ -13,6 +13,7 @@ from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.model.boxes import MOST_BOXES
 from fleetfed_testing.deployed import imported
+from fleetfed_testing.picture_models import encode_with
 from fleetfed_testing.small_graphs import Writer
 
 SIZE = 32
@@ -56,7 +57,7 @@ def _anchors() -> Any:
     return np.array(rows, np.float32)
 
 
-def ssd(squash: str = "LOGISTIC") -> bytes:
+def ssd(squash: str = "LOGISTIC", *, metadata: bytes = b"") -> bytes:
     write = _Detector()
     offsets, logits = write.branches(4, 0, 0.01), write.branches(1 + len(NAMES), -3, 0.05)
     scores = write(squash, logits, shape=(1, _CANDIDATES, 1 + len(NAMES)))
@@ -70,7 +71,7 @@ def ssd(squash: str = "LOGISTIC") -> bytes:
     limits = {"nms_score_threshold": 1e-8, "nms_iou_threshold": 0.2}
     scales = {"y_scale": 10.0, "x_scale": 8.0, "h_scale": 5.0, "w_scale": 4.0}
     operator.customOptions = list(flexbuffers.Dumps(settings | limits | scales))
-    return encode(write.graph.model)
+    return encode_with(write.graph.model, metadata)
 
 
 def yolo(*, in_pixels: bool = False) -> bytes:

@@ -39,7 +39,11 @@ def classifier(
         x = write("DEQUANTIZE", write.quantize(x, scale, round(-128 - limits[0] / scale)), shape=(1, *shape))
     flat = write("RESHAPE", x, np.array([1, -1], np.int32), shape=(1, math.prod(shape)))
     write("SOFTMAX", dense(write.graph, flat, 3), shape=(1, 3), options="Softmax", beta=1.0)
-    model = write.graph.model
+    return encode_with(write.graph.model, metadata)
+
+
+def encode_with(model: schema.ModelT, metadata: bytes) -> bytes:
+    """Return a model's file, with this ``TFLITE_METADATA`` unless it is empty."""
     if metadata:
         model.metadata = [schema.MetadataT()]
         model.metadata[0].name, model.metadata[0].buffer = "TFLITE_METADATA", len(model.buffers)
