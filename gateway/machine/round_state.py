@@ -602,7 +602,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """The number of expected devices, or more if the cohort needs some that are away."""
         tally = self.devices.tally
         needed = self.answered + self._shortfall
-        return max(tally.expected, min(needed, tally.expected + tally.away))
+        return max(tally.expected, min(needed, tally.expected + tally.returning))
 
     @property
     def failed(self) -> set[str]:

@@ -66,7 +66,7 @@ def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
 
     `closes_at` may also keep the round open for absent devices, or for the site's share, without naming anybody.
     """
-    if member.counts_as_away:
+    if member.is_returning:
         return member.is_occasional or shortfall > 0
     return member.state is ParticipantState.AWAITED
 
@@ -95,8 +95,8 @@ def stragglers_had_time(plan: Plan, site: SiteProgress, now: int) -> bool:
 def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
     """Return whether the site has too few updates for them to count, and the missing devices could change that."""
     devices = site.devices
-    coming = devices.awaited + devices.away
-    if 0 < site.shortfall <= coming + devices.absent:
+    coming = devices.awaited + devices.returning
+    if 0 < site.shortfall <= coming + devices.unresponsive:
         return True
     # The fleet needs a minimum of updates too, and each site supplies its share.
     below_share = _part(plan.quorum.share, devices.answered + coming) - site.updates

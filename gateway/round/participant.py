@@ -14,13 +14,13 @@ class ParticipantState(StrEnum):
 
     AWAITED = "awaited"
     """It has been ready or asleep in this round. It stays awaited if its connection breaks."""
-    ABSENT = "absent"
-    """It is ready or asleep, but it was absent from the last rounds (`Attendance`). So it is not awaited."""
-    AWAY = "away"
+    UNRESPONSIVE = "unresponsive"
+    """It is ready or asleep, but it did not answer the last rounds (`Attendance`). So it is not awaited."""
+    MAY_RETURN = "may_return"
     """It went from ready to resting, or was not ready when the round opened. It may return in time."""
     RETURNED = "returned"
     """It was away and is back, but it missed the last rounds. So the round waits no longer for it than before."""
-    GONE = "gone"
+    DROPPED_OUT = "dropped_out"
     """It has disconnected on purpose, cannot train, is revoked, or has reconnected only to rest."""
     ANSWERED = "answered"
     """It has sent an update, a decline or a proposal. This state is final."""
@@ -34,7 +34,7 @@ class Participant:
         state: what the round expects from it.
         is_delayed: while awaited, whether it has been asleep or in a long transfer.
         is_reading: while awaited, whether its training started late because it had to read its examples.
-        is_occasional: while away or returned, whether it routinely comes back within a round's deadline.
+        is_occasional: while it is returning, whether it routinely comes back within a round's deadline.
         is_ready: whether it can train now.
         ready_at: when it last became ready, in unix milliseconds; None if that has not happened during the round.
         was_present: whether it has been ready or asleep in this round.
@@ -42,7 +42,7 @@ class Participant:
         rejection: why its last message was rejected, or its update withdrawn; empty otherwise.
     """
 
-    state: ParticipantState = ParticipantState.GONE
+    state: ParticipantState = ParticipantState.DROPPED_OUT
     is_delayed: bool = False
     is_reading: bool = False
     is_occasional: bool = False
@@ -58,9 +58,9 @@ class Participant:
         return self.state in (ParticipantState.AWAITED, ParticipantState.ANSWERED)
 
     @property
-    def counts_as_away(self) -> bool:
-        """Whether it is away or returned."""
-        return self.state in (ParticipantState.AWAY, ParticipantState.RETURNED)
+    def is_returning(self) -> bool:
+        """Whether it may return, or has returned without being awaited."""
+        return self.state in (ParticipantState.MAY_RETURN, ParticipantState.RETURNED)
 
     def after_answer(self) -> Participant:
         """Return the record after an accepted answer."""
@@ -106,17 +106,17 @@ class Participant:
             case MemberState.READY | MemberState.SLEEPING:
                 if attends or self.state is ParticipantState.AWAITED:
                     return ParticipantState.AWAITED
-                if self.counts_as_away:
+                if self.is_returning:
                     return ParticipantState.RETURNED
-                return ParticipantState.ABSENT
+                return ParticipantState.UNRESPONSIVE
             case MemberState.LOST:
                 return self.state
             case MemberState.RESTING:
-                if self.is_ready or self.counts_as_away:
-                    return ParticipantState.AWAY
-                return ParticipantState.GONE
+                if self.is_ready or self.is_returning:
+                    return ParticipantState.MAY_RETURN
+                return ParticipantState.DROPPED_OUT
             case MemberState.DISCONNECTED | MemberState.NOT_READY | None:
-                return ParticipantState.GONE
+                return ParticipantState.DROPPED_OUT
             case _:
                 assert_never(presence)
 
@@ -125,19 +125,19 @@ class Participant:
         new = replace(self, state=state)
         if state is not ParticipantState.AWAITED:
             new = replace(new, is_delayed=False, is_reading=False)
-        if not new.counts_as_away:
+        if not new.is_returning:
             new = replace(new, is_occasional=False)
         return new
 
 
 @dataclass(slots=True, kw_only=True)
 class Tally:
-    """The number of records in each state, and with each detail. ``away`` includes the returned members."""
+    """The number of records in each state, and with each detail. ``returning`` includes `RETURNED`."""
 
     answered: int = 0
     awaited: int = 0
-    absent: int = 0
-    away: int = 0
+    unresponsive: int = 0
+    returning: int = 0
     delayed: int = 0
     reading: int = 0
     occasional: int = 0
@@ -152,8 +152,8 @@ class Tally:
         """Count a record; ``times=-1`` removes it again."""
         self.answered += times * (member.state is ParticipantState.ANSWERED)
         self.awaited += times * (member.state is ParticipantState.AWAITED)
-        self.absent += times * (member.state is ParticipantState.ABSENT)
-        self.away += times * member.counts_as_away
+        self.unresponsive += times * (member.state is ParticipantState.UNRESPONSIVE)
+        self.returning += times * member.is_returning
         self.delayed += times * member.is_delayed
         self.reading += times * member.is_reading
         self.occasional += times * member.is_occasional

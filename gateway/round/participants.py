@@ -52,9 +52,9 @@ class Participants:
             if name in present and attendance.awaits(name):
                 member = Participant(state=ParticipantState.AWAITED, is_delayed=name in delayed)
             elif name in away:
-                member = Participant(state=ParticipantState.AWAY, is_occasional=away[name])
+                member = Participant(state=ParticipantState.MAY_RETURN, is_occasional=away[name])
             else:
-                member = Participant(state=ParticipantState.ABSENT)
+                member = Participant(state=ParticipantState.UNRESPONSIVE)
             self._put(name, replace(member, was_present=name in present, is_ready=name not in away))
         for name in answered:
             self._put(name, self.get(name).after_answer())

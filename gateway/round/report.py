@@ -73,6 +73,6 @@ def without_update(record: SavedRound, devices: Participants) -> set[str]:
     excused = record.accepted if record.accepted else record.declined
     found = set()
     for name, device in devices.items():
-        if device.state not in (ParticipantState.AWAY, ParticipantState.GONE) and name not in excused:
+        if device.state not in (ParticipantState.MAY_RETURN, ParticipantState.DROPPED_OUT) and name not in excused:
             found.add(name)
     return found

@@ -18,11 +18,11 @@ RECORDS = {
     "awaited": Participant(state=ParticipantState.AWAITED, was_present=True),
     "delayed": Participant(state=ParticipantState.AWAITED, was_present=True, is_delayed=True),
     "reading": Participant(state=ParticipantState.AWAITED, was_present=True, is_reading=True),
-    "absent": Participant(state=ParticipantState.ABSENT, was_present=True),
-    "away": Participant(state=ParticipantState.AWAY),
-    "occasional": Participant(state=ParticipantState.AWAY, is_occasional=True),
+    "absent": Participant(state=ParticipantState.UNRESPONSIVE, was_present=True),
+    "away": Participant(state=ParticipantState.MAY_RETURN),
+    "occasional": Participant(state=ParticipantState.MAY_RETURN, is_occasional=True),
     "returned": Participant(state=ParticipantState.RETURNED, was_present=True),
-    "gone": Participant(state=ParticipantState.GONE, was_present=True),
+    "gone": Participant(state=ParticipantState.DROPPED_OUT, was_present=True),
 }
 NOW, TRAINED, OVERDUE, DEADLINE = 0, 13_000, 25_000, 600_000
 TABLE: dict[str, tuple[dict[str, Any], int]] = {

@@ -9,12 +9,12 @@ from fleetfed.shared.wire.messages import READING_DATA, MemberState
 
 # The state before, then after the presences: ready, ready without attendance, lost, resting, disconnected.
 TABLE = """
-awaited   awaited   awaited   awaited   gone      gone
-absent    awaited   absent    absent    gone      gone
-away      awaited   returned  away      away      gone
-returned  awaited   returned  returned  away      gone
-gone      awaited   absent    gone      gone      gone
-answered  answered  answered  answered  answered  answered
+awaited       awaited       awaited       awaited       dropped_out   dropped_out
+unresponsive  awaited       unresponsive  unresponsive  dropped_out   dropped_out
+may_return    awaited       returned      may_return    may_return    dropped_out
+returned      awaited       returned      returned      may_return    dropped_out
+dropped_out   awaited       unresponsive  dropped_out   dropped_out   dropped_out
+answered      answered      answered      answered      answered      answered
 """
 READY = Participant(state=ParticipantState.AWAITED, is_ready=True, was_present=True)
 
@@ -40,12 +40,12 @@ def test_presence_moves_a_member_that_is_not_ready_as_the_table_says(row: str) -
 
 def test_ready_member_that_rests_has_left_but_may_return() -> None:
     assert after(READY, MemberState.RESTING) == Participant(
-        state=ParticipantState.AWAY, was_present=True, has_left=True
+        state=ParticipantState.MAY_RETURN, was_present=True, has_left=True
     )
 
 
 def test_occasional_member_that_returns_is_awaited_from_that_time() -> None:
-    back = after(Participant(state=ParticipantState.AWAY, is_occasional=True), MemberState.READY)
+    back = after(Participant(state=ParticipantState.MAY_RETURN, is_occasional=True), MemberState.READY)
     assert back == Participant(state=ParticipantState.AWAITED, is_ready=True, ready_at=7, was_present=True)
 
 

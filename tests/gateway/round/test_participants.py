@@ -27,9 +27,9 @@ def test_a_round_waits_for_invited_members_until_they_answer() -> None:
 
 def test_an_absent_member_is_invited_but_not_awaited_and_its_answer_counts() -> None:
     participants = Participants(attendance_without("d-3"), present={"d-1", "d-3"})
-    assert (participants.expected(), participants.tally.absent) == ({"d-1"}, 1)
+    assert (participants.expected(), participants.tally.unresponsive) == ({"d-1"}, 1)
     participants.record_answer("d-3", 7)
-    assert (participants.expected(), participants.tally.absent) == ({"d-1", "d-3"}, 0)
+    assert (participants.expected(), participants.tally.unresponsive) == ({"d-1", "d-3"}, 0)
 
 
 def test_absent_member_that_returns_is_counted_once_and_restarts_no_training_time() -> None:
