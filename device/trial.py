@@ -51,9 +51,9 @@ from fleetfed.shared.wire.messages import (
 
 BITS: Final = 4
 """Bits per value of a trial's update."""
-_MOST_EXAMPLES: Final = 1000
+_MAX_EXAMPLES: Final = 1000
 _LONGEST_PROBLEM: Final = 1000
-_MOST_COPIED: Final = 64 << 20
+_MAX_COPIED: Final = 64 << 20
 """Bytes of a custom trainer's files that a trial copies. The temporary directory may be in memory."""
 _DEVICES_OWN: Final = frozenset({"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"})
 """The large and the secret entries of a state directory, which no trainer needs."""
@@ -90,7 +90,7 @@ def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
     """
     found = _Findings()
     # The trial runs next to the device, without its caches. One step needs few examples.
-    config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MOST_EXAMPLES)))
+    config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MAX_EXAMPLES)))
     with scratch_settings(config) as own, latest_model(config) as latest:
         subject = None
         if latest is not None:
@@ -165,14 +165,14 @@ def scratch_settings(config: DeviceConfig) -> Iterator[DeviceConfig]:
 
 
 def _copy_trainer_files(state: Path, scratch: Path) -> None:
-    """Copy the smallest entries, up to `_MOST_COPIED` bytes. Link the others, which are likely to be data."""
+    """Copy the smallest entries, up to `_MAX_COPIED` bytes. Link the others, which are likely to be data."""
     sizes = {}
     for path in state.glob("*"):
         # The running device may delete a file at any time.
         with suppress(FileNotFoundError):
             if path.name not in _DEVICES_OWN and os.access(path, os.R_OK):
                 sizes[path] = sum(each.lstat().st_size for each in (path, *path.rglob("*")))
-    room = _MOST_COPIED
+    room = _MAX_COPIED
     for path in sorted(sizes, key=sizes.__getitem__):
         room -= sizes[path]
         with suppress(FileNotFoundError):

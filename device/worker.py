@@ -1,7 +1,7 @@
 """The worker thread that schedules the trainer's tasks, so that the device's loop never blocks on training.
 
 Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
-train. After `MOST_FAILURES` trainings in a row in which the training process failed, the device is not ready. The
+train. After `MAX_FAILURES` trainings in a row in which the training process failed, the device is not ready. The
 thread then repeats the failed work at growing intervals, without sending the result, until the process survives it.
 
 After as many trainings in a row that ended with an error, the device is unhealthy. It still takes part in rounds, since
@@ -59,12 +59,12 @@ _log = logging.getLogger(__name__)
 
 LOOK_AGAIN = 10.0
 """Seconds until data that could not be used is checked again, and until failed work is first repeated."""
-MOST_FAILURES: Final = 3
+MAX_FAILURES: Final = 3
 """Consecutive failures of the training process after which the device is not ready, and errors after which it is
 unhealthy."""
 _LONGEST_PAUSE: Final = 600.0
-_FEWEST_ATTEMPTS: Final = 2
-_MOST_ATTEMPTS: Final = 60
+_MIN_ATTEMPTS: Final = 2
+_MAX_ATTEMPTS: Final = 60
 """Bounds of the failed attempts after which the training process is replaced."""
 
 
@@ -147,7 +147,7 @@ class TrainingWorker:
         self._failures = 0
         self._failed_work: Work[Any] | None = None
         self._pause = LOOK_AGAIN
-        self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
+        self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
         self._errors = 0
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
@@ -162,7 +162,7 @@ class TrainingWorker:
         """Why the device is unhealthy; empty if it can train, or lacks only usable data."""
         if self.data.failing or self.data.problem == DataProblem.NO_RUNTIME:
             return str(self.data)
-        if self._errors >= MOST_FAILURES:
+        if self._errors >= MAX_FAILURES:
             return f"training failed {self._errors} times in a row: {self._last_error}"
         return ""
 
@@ -287,7 +287,7 @@ class TrainingWorker:
             return
         self._attempts += 1
         if self._attempts >= self._attempts_per_process:
-            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MOST_ATTEMPTS)
+            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MAX_ATTEMPTS)
             self._process.renew()
 
     def _attempt(self, job: Job, cancel: threading.Event) -> bool:
@@ -316,7 +316,7 @@ class TrainingWorker:
             if data.problem:
                 _log.warning("%s", data, extra={"reason": data.problem})
             else:
-                self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
+                self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
                 _log.info("ready: the training data is usable")
             self._on_result(data)
 
@@ -373,11 +373,11 @@ class TrainingWorker:
         before = self.fault
         if isinstance(result, TrainingDone):
             self._errors, self._repeat_pause = 0, LOOK_AGAIN
-            self._attempts, self._attempts_per_process = 0, _FEWEST_ATTEMPTS
+            self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
             self._cancel_repetition()
         elif result.is_fault:
             self._errors, self._last_error = self._errors + 1, result.detail
-            if self._errors >= MOST_FAILURES:
+            if self._errors >= MAX_FAILURES:
                 self._renew_process_if_due()
                 self._repeat_later(job)
         if self.fault != before:
@@ -429,7 +429,7 @@ class TrainingWorker:
         # A bad model file is not a fault of this device.
         if not (crashed and isinstance(job, ModelJob) and self._probes.find_crash(job.card, job.model)):
             self._failures += 1
-        if self._failures >= MOST_FAILURES or not isinstance(job, RoundJob):
+        if self._failures >= MAX_FAILURES or not isinstance(job, RoundJob):
             self._failed_work = job.work() if isinstance(job, RoundJob) else job
             self._set_data(DataState(str(error.reason), error.detail, failing=True))
         if isinstance(job, RoundJob):

@@ -18,7 +18,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.telemetry import MAX_TELEMETRY, Telemetry
 
-_MOST_DEVICES: Final = 5000
+_MAX_DEVICES: Final = 5000
 """Devices with series of their own; further ones are added up under the label ``other``."""
 
 
@@ -92,7 +92,7 @@ class GatewayCounters:
 
 def _add_devices(samples: Samples, telemetry: Mapping[str, Telemetry], version: int) -> None:
     for index, (name, told) in enumerate(telemetry.items()):
-        device = name if index < _MOST_DEVICES else OTHER
+        device = name if index < _MAX_DEVICES else OTHER
         samples.add("fleetfed_device_network_bytes_total", told.sent, device, "sent")
         samples.add("fleetfed_device_network_bytes_total", told.received, device, "received")
         samples.add("fleetfed_device_cpu_seconds_total", told.cpu / 1000, device)

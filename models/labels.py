@@ -12,9 +12,9 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 
-_MOST_BYTES: Final = 1 << 20
-_MOST_NAMES: Final = 65_536
-_MOST_PACKED: Final = 32
+_MAX_BYTES: Final = 1 << 20
+_MAX_NAMES: Final = 65_536
+_MAX_PACKED: Final = 32
 _LONGEST_NAME: Final = 100
 _WITH_GAPS: Final = 1.2
 """The most classes per line of a numbered file. Sparser numbers are more likely parts of the names."""
@@ -41,7 +41,7 @@ def read_label_file(path: Path) -> tuple[str, ...]:
     """
     try:
         with path.open("rb") as file:
-            return parse_labels(file.read(_MOST_BYTES + 1))
+            return parse_labels(file.read(_MAX_BYTES + 1))
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}. Pass the model's label file") from error
     except ValueError as error:
@@ -54,11 +54,11 @@ def parse_labels(content: bytes) -> tuple[str, ...]:
     Raises:
         ValueError: the file is too large, is not text, or has an empty line before its last name.
     """
-    if len(content) > _MOST_BYTES:
-        raise ValueError(f"it has more than {_MOST_BYTES:,} bytes")
+    if len(content) > _MAX_BYTES:
+        raise ValueError(f"it has more than {_MAX_BYTES:,} bytes")
     lines = [line.replace("\t", " ").strip() for line in content.decode("utf-8-sig").rstrip().split("\n")]
-    if len(lines) > _MOST_NAMES:
-        raise ValueError(f"it has more than {_MOST_NAMES:,} lines")
+    if len(lines) > _MAX_NAMES:
+        raise ValueError(f"it has more than {_MAX_NAMES:,} lines")
     for number, line in enumerate(lines, start=1):
         # Skipping a line would shift every class after it.
         if not line or not line.isprintable():
@@ -109,11 +109,11 @@ def _unpack(model: bytes, declared: str) -> dict[str, bytes]:
             return {}
         with zipfile.ZipFile(io.BytesIO(model)) as archive:
             likely = [name for name in archive.namelist() if name == _ULTRALYTICS or re.search("(?i)label|class", name)]
-            for name in [declared] if declared else likely[:_MOST_PACKED]:
+            for name in [declared] if declared else likely[:_MAX_PACKED]:
                 if archive.getinfo(name).compress_type not in _BOUNDED_METHODS:
                     raise NotImplementedError("only the compression method Deflate is supported")
                 with archive.open(name) as file:
-                    contents[name] = file.read(_MOST_BYTES + 1)
+                    contents[name] = file.read(_MAX_BYTES + 1)
     # zipfile raises errors of about ten types for a corrupt archive.
     except Exception as error:
         raise ValueError(f"it cannot be unpacked: {str(error)[:100]!r}") from error

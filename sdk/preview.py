@@ -32,12 +32,12 @@ from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.wire.metric import describe_detection_scores
 
-_MOST_SCORED: Final = 400
-_MOST_DETECTED: Final = 24
+_MAX_SCORED: Final = 400
+_MAX_DETECTED: Final = 24
 """An object detector can take a second for each picture."""
-_MOST_DRAWN: Final = 6
-_FEWEST_JUDGED: Final = 10
-_MOST_LISTED: Final = 12
+_MAX_DRAWN: Final = 6
+_MIN_JUDGED: Final = 10
+_MAX_LISTED: Final = 12
 _LUCK: Final = 0.03
 _ONE_CLASS: Final = 0.9
 """With such a share of one class in the data, a good model and a constant answer cannot be told apart."""
@@ -96,7 +96,7 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     for data in parts:
         lines = lines or list(_describe_pictures(card, data))
         counts.update(part_of(data.y, card.output.name).tolist())
-        for index in rng.permutation(len(data))[: math.ceil(_MOST_SCORED / len(sources))]:
+        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED / len(sources))]:
             x, y = data.batch(index[None])
             labels.append(part_of(y, card.output.name)[0])
             answers.append(answers_of(card.output, part_of(model.infer(x), card.output.name))[0])
@@ -112,7 +112,7 @@ def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
     card = datasets.name_columns(file, card, str(path), None)
     sources = {name: DataSource(DataConfig(path=each)) for name, each in datasets.paths_of(path).items()}
     seen = preview(file, card, sources)
-    return replace(seen, warnings=seen.warnings + list(map(printable, seen.notes[:_MOST_LISTED])))
+    return replace(seen, warnings=seen.warnings + list(map(printable, seen.notes[:_MAX_LISTED])))
 
 
 def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
@@ -141,14 +141,14 @@ def _preview_objects(
         lines = lines or list(_describe_pictures(model.card, data))
         counts.update(labeled(np.concatenate(data.y))[:, 0].astype(int).tolist())
         own = []
-        for index in rng.permutation(len(data))[: math.ceil(_MOST_DETECTED / len(devices))]:
+        for index in rng.permutation(len(data))[: math.ceil(_MAX_DETECTED / len(devices))]:
             x, y = data.batch(index[None])
             outputs = model.infer(x)
             pictures += match(outputs, y, objects)
             own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, SHOWN_SCORE), device))
         own.sort(key=lambda each: not len(each.labels))
-        samples = (samples + own[: math.ceil(_MOST_DRAWN / len(devices))])[:_MOST_DRAWN]
-    listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MOST_LISTED))
+        samples = (samples + own[: math.ceil(_MAX_DRAWN / len(devices))])[:_MAX_DRAWN]
+    listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MAX_LISTED))
     lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
     if scores := describe_detection_scores(measure_matches(pictures, objects).values):
         lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}. So few are only a hint.")
@@ -158,7 +158,7 @@ def _preview_objects(
         for each in objects.trained
         if not counts[each]
     ]
-    return Preview(lines, warnings[:_MOST_LISTED], samples=samples)
+    return Preview(lines, warnings[:_MAX_LISTED], samples=samples)
 
 
 def _describe_classes(card: ModelCard) -> list[str]:
@@ -185,7 +185,7 @@ def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
 
 def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
     shown = []
-    for number in numbers[:_MOST_LISTED]:
+    for number in numbers[:_MAX_LISTED]:
         name = printable(card.class_names[number].partition(", ")[0]) if card.class_names else ""
         shown.append(f"{name} = {number}" if name else str(number))
     more = len(numbers) - len(shown)
@@ -197,9 +197,9 @@ def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
     chance = 1 / card.classes
     score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
     guessing = ""
-    if len(labels) >= _FEWEST_JUDGED and is_near_chance(accuracy, chance):
+    if len(labels) >= _MIN_JUDGED and is_near_chance(accuracy, chance):
         guessing = f"model {card.name} is trained, but scores near chance: {score}. {LIKELY_CAUSES}"
-    elif len(labels) >= _FEWEST_JUDGED and _ignores_input(labels, answers):
+    elif len(labels) >= _MIN_JUDGED and _ignores_input(labels, answers):
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
         guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {LIKELY_CAUSES}"
     lines = [f"Before training, the model scores {score}."]
@@ -218,7 +218,7 @@ def _warn_of_swaps(card: ModelCard, labels: Array, answers: Array) -> list[str]:
     for label in np.unique(labels).tolist():
         given = answers[labels == label].tolist()
         ((answer, count),) = Counter(given).most_common(1)
-        if answer != label and count > max(len(given), _FEWEST_JUDGED) / 2:
+        if answer != label and count > max(len(given), _MIN_JUDGED) / 2:
             usual[label] = answer
     swapped = [label for label, answer in usual.items() if usual.get(answer) == label]
     if not swapped:

@@ -18,7 +18,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, TrainPurpose
 
-_LEAST_CLIP_SHARE: Final = 0.5
+_MIN_CLIP_SHARE: Final = 0.5
 """A slot that adds several values has no long tail, so it needs only this fraction of its tensor's clip."""
 
 
@@ -127,7 +127,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
-        shares = [max(gain, _LEAST_CLIP_SHARE) for gain in gains] or [1.0] * len(sizes)
+        shares = [max(gain, _MIN_CLIP_SHARE) for gain in gains] or [1.0] * len(sizes)
         clips = tuple(clip * share for clip, share in zip(quantization.clips, shares, strict=True))
         grid = Grid(traveling, clips + clips[:1] * bool(counts), quantization.bits, quantization.weight_cap)
     except ValueError as error:

@@ -55,7 +55,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.topics import SiteTopics
 
-MOST_CPU = 4.0
+MAX_CPU = 4.0
 """Limit of the gateway's CPU time, as a multiple of the bare gateway's. It takes about three times as much.
 
 Throughput has no limit, because its ratio to the broker's depends on the number of free cores."""
@@ -378,8 +378,8 @@ def show(result: dict[str, Any]) -> bool:
     fast = True
     if bare:
         cpu_ratio = sum(each["cpu"]["gateway"] for each in ours) / sum(each["cpu"]["peer"] for each in bare)
-        fast = cpu_ratio <= MOST_CPU
-        print(f"  the gateway's CPU time is {cpu_ratio:.1f} times the bare gateway's (limit {MOST_CPU:g})")
+        fast = cpu_ratio <= MAX_CPU
+        print(f"  the gateway's CPU time is {cpu_ratio:.1f} times the bare gateway's (limit {MAX_CPU:g})")
     else:
         print("  the gateway's CPU time is not checked, because no bare gateway ran")
     small = rss["gateway"] <= GOAL_RSS

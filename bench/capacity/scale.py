@@ -88,9 +88,9 @@ UNANSWERED = 40
 DELTAS = 32
 """Different deltas per round. Quantizing one for each device would take most of the benchmark's time."""
 LOWEST_PRIORITY = ("nice", "-n", "19")
-MOST_RATIO = 4.0
+MAX_RATIO = 4.0
 """Limit of a round's processor time, as a multiple of its bare cryptography."""
-MOST_MEGABYTES = 500.0
+MAX_MEGABYTES = 500.0
 LARGE = 10_000
 """Participants from which the limit of processor time applies. Smaller rounds mostly pay for the model's step."""
 
@@ -131,9 +131,9 @@ class Cost:
 
     @property
     def within_limits(self) -> bool:
-        if self.participants >= LARGE and self.ratio > MOST_RATIO:
+        if self.participants >= LARGE and self.ratio > MAX_RATIO:
             return False
-        return self.megabytes <= MOST_MEGABYTES and self.wait <= self.most_wait
+        return self.megabytes <= MAX_MEGABYTES and self.wait <= self.most_wait
 
 
 def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
@@ -366,10 +366,10 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
                 f"    per device: an update of {update_bytes} bytes, "
                 f"{max(site.counts['broadcasts'] for site in sites)} bytes of broadcasts\n"
                 f"    coordinator and workers: {cost.seconds:.1f} s of processor, {cost.milliseconds:.2f} ms per "
-                f"participant, {cost.megabytes:.0f} MB (limit {MOST_MEGABYTES:g}), "
+                f"participant, {cost.megabytes:.0f} MB (limit {MAX_MEGABYTES:g}), "
                 f"up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
                 f"    bare cryptography of a masked round: {1000 * cost.bare:.3f} ms per participant; "
-                f"this round took {cost.ratio:.2f} times that (limit {MOST_RATIO:g} from {LARGE} participants)\n"
+                f"this round took {cost.ratio:.2f} times that (limit {MAX_RATIO:g} from {LARGE} participants)\n"
                 f"    longest of {cost.statuses} commands: {cost.wait:.3f} s "
                 f"(limit {cost.most_wait:.3f}, the bare cryptography of {SITE} participants)",
                 flush=True,
@@ -436,8 +436,8 @@ def plot(costs: dict[str, list[Cost]], path: Path) -> None:
     largest = max(itertools.chain(*costs.values()), key=lambda cost: cost.participants)
     most = largest.participants
     panels = (
-        ("seconds", "CPU time per round (s)", (0, most * MOST_RATIO * largest.bare)),
-        ("megabytes", "Peak memory (MB)", (MOST_MEGABYTES,) * 2),
+        ("seconds", "CPU time per round (s)", (0, most * MAX_RATIO * largest.bare)),
+        ("megabytes", "Peak memory (MB)", (MAX_MEGABYTES,) * 2),
         ("wait", "Longest command (s)", (largest.most_wait,) * 2),
     )
     for axes, (name, title, limit) in zip(figure.subplots(1, 3), panels, strict=True):

@@ -31,8 +31,8 @@ from bench.support import plain_detection
 
 DEVICES: Final = (60, 80, 90, 110, 130)
 PARTS: Final = ("fleet", "rehearsal", "alone")
-LEAST_SSD: Final = 0.37
-LEAST_YOLO_GAIN: Final = 0.12
+MIN_SSD: Final = 0.37
+MIN_YOLO_GAIN: Final = 0.12
 
 
 class Scorer:
@@ -130,7 +130,7 @@ def main() -> int:
         show(name, scorer.mean(name))
     if "fleet" not in options.parts:
         return 0
-    least = LEAST_SSD if b"TFLite_Detection_PostProcess" in stock else scorer.mean("stock")["AP50"] + LEAST_YOLO_GAIN
+    least = MIN_SSD if b"TFLite_Detection_PostProcess" in stock else scorer.mean("stock")["AP50"] + MIN_YOLO_GAIN
     first, *later = (scorer.mean(f"fleet, {rounds} rounds")["AP50"] for rounds in options.rounds)
     is_met = first >= least and all(each >= first for each in later)
     print(

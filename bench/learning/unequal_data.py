@@ -21,7 +21,7 @@ from bench.support.local_run import LocalRun, run
 from fleetfed.shared.trust.policy import Policy
 
 TRAINING: Final = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003}
-MOST_LOSS: Final = 2.0
+MAX_LOSS: Final = 2.0
 """Points of accuracy that partial work may cost."""
 
 
@@ -58,9 +58,9 @@ def main() -> int:
                 counted, batches = sum(row["counted"] for row in rows), statistics.median(row["steps"] for row in rows)
                 line += f" | {counted:>{width - 1}} of {options.rounds} {batches:>8.0f} {accuracy:>7.1f} %"
                 good &= counted == options.rounds
-            good &= partial[0] >= whole[0] - MOST_LOSS
+            good &= partial[0] >= whole[0] - MAX_LOSS
             print(line, flush=True)
-    print(f"always counted, and within {MOST_LOSS:g} points of whole work: {'met' if good else 'MISSED'}")
+    print(f"always counted, and within {MAX_LOSS:g} points of whole work: {'met' if good else 'MISSED'}")
     return 0 if good else 1
 
 

@@ -38,9 +38,9 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind, SignedHeader, digest
 from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
 
-MOST_RATIO = 3.0
+MAX_RATIO = 3.0
 """Limit of a role's time, as a multiple of the cryptography that it needs."""
-MOST_VECTORS = 4.0
+MAX_VECTORS = 4.0
 META = 9
 
 
@@ -212,10 +212,10 @@ def targets(found: dict[str, Any], devices: int) -> dict[str, float]:
     mask_ms, seal_ms = found["chacha20_ms"], found["seal_ms"]
     body_ms = found["aead_ms"] + found["blake2b_ms"]
     return {
-        "coordinator_s": MOST_RATIO * devices * (seal_ms + mask_ms) / 1e3,
-        "gateway_ms": MOST_RATIO * (seal_ms + body_ms),
-        "device_ms": MOST_RATIO * (2 * seal_ms + mask_ms + body_ms),
-        "device_vectors": MOST_VECTORS,
+        "coordinator_s": MAX_RATIO * devices * (seal_ms + mask_ms) / 1e3,
+        "gateway_ms": MAX_RATIO * (seal_ms + body_ms),
+        "device_ms": MAX_RATIO * (2 * seal_ms + mask_ms + body_ms),
+        "device_vectors": MAX_VECTORS,
     }
 
 

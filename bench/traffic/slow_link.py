@@ -36,7 +36,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Command
 
-MOST_BYTES, MOST_TIME = 1.15, 1.25
+MAX_BYTES, MAX_TIME = 1.15, 1.25
 DELAY = 0.3
 PARAMETERS, OTHER_BYTES = 135_000, 1_680_000
 """Make a file of 2.18 MB as it is published, and an update of 100 KB."""
@@ -138,10 +138,10 @@ class Measurement:
         # Copies that nobody waits for count too.
         await until(lambda: link.offered[direction] == link.carried[direction])
         carried, needed = link.carried[direction] - before, size() / link.rate + 2 * DELAY
-        self.passed &= carried <= MOST_BYTES * size() and seconds <= MOST_TIME * needed
+        self.passed &= carried <= MAX_BYTES * size() and seconds <= MAX_TIME * needed
         print(
             f"{self.name}  {what:6} {direction:4} {size():9,} bytes: {carried / size():.2f} times the bytes "
-            f"(limit {MOST_BYTES}), {seconds:5.1f} s = {seconds / needed:.2f} times the time (limit {MOST_TIME}), "
+            f"(limit {MAX_BYTES}), {seconds:5.1f} s = {seconds / needed:.2f} times the time (limit {MAX_TIME}), "
             f"{link.connections} connections",
             flush=True,
         )

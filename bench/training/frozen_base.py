@@ -39,9 +39,9 @@ from fleetfed.shared.wire.messages import Eligibility, Training
 SHAPE, EXAMPLES, EPOCHS, RATE = (96, 96, 3), 160, 3, 0.001
 ROUNDS = 10
 """A device checks a release about every fifth round, so fewer rounds would give an unstable mean."""
-MOST_ERROR = 1e-3
-MOST_TRAINING = 0.1
-MOST_DEVICE = 0.25
+MAX_ERROR = 1e-3
+MAX_TRAINING = 0.1
+MAX_DEVICE = 0.25
 """The whole device cannot reach a tenth. In every round it patches the model file of 9 MB and verifies its SHA-256,
 which keeps a corrupt file out of training. The cache saves none of this work."""
 
@@ -141,16 +141,16 @@ def main() -> int:
             error = np.linalg.norm(second_update(file, *batch) - expected) / np.linalg.norm(expected)
             rows.append((simulated_seconds(file), *asyncio.run(device_seconds(file))))
             times = "{:15.2f} {:11.2f} {:19.2f}".format(*rows[-1])
-            print(f"{file.stem:7} {file.stat().st_size / 1000:9.0f} {times}  {error:.0e} (limit {MOST_ERROR:.0e})")
+            print(f"{file.stem:7} {file.stat().st_size / 1000:9.0f} {times}  {error:.0e} (limit {MAX_ERROR:.0e})")
         data, began = cached.read_bytes(), time.process_time()
         hashlib.sha256(data)
         hashing = time.process_time() - began
     ratios = np.divide(rows[1], rows[0])
     print("ratio {:27.3f} {:11.3f} {:19.3f}".format(*ratios))
-    limits = (MOST_TRAINING, MOST_DEVICE, MOST_TRAINING)
+    limits = (MAX_TRAINING, MAX_DEVICE, MAX_TRAINING)
     print("limit {:27.3f} {:11.3f} {:19.3f}".format(*limits))
     print(f"One SHA-256 of the model file takes {hashing:.3f} s.")
-    return int(any(ratios > limits) or not error < MOST_ERROR)
+    return int(any(ratios > limits) or not error < MAX_ERROR)
 
 
 if __name__ == "__main__":

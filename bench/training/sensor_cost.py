@@ -39,7 +39,7 @@ from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.mqtt.message import Message
 
-MOST_TIME: Final = 10.0
+MAX_TIME: Final = 10.0
 """Limit of the CPU time per message, as a multiple of the bare subscriber's."""
 MB_LIMIT: Final = 65.0
 KINDS: Final = {"detector": "", "classifier": 'classes = ["normal", "worn"]', "forecaster": "horizon = 60"}
@@ -145,7 +145,7 @@ def main() -> int:
             ms[name] = 1000 * (cpu_seconds(pid) - before[name]) / count
             peak, share = from_proc(pid, "status", "VmHWM") / 976.6, from_proc(pid, "smaps_rollup", "Pss") / 976.6
             print(f"{name:<16}{ms[name]:16.2f}{peak:13.0f}{share:8.0f}")
-        most_ms = MOST_TIME * ms["bare paho"]
+        most_ms = MAX_TIME * ms["bare paho"]
         print(f"{'limit':<16}{most_ms:16.2f}{MB_LIMIT:13.0f}")
         print(f"Written per day: {megabytes_per_day(sensors, state / 'day.db'):.1f} MB, for 2.1 MB of readings")
     return int(ms["sensor process"] > most_ms or peak > MB_LIMIT)

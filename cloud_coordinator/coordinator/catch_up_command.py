@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, SharedByTasks
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, read_model
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.step import MOST_STEPS
+from fleetfed.shared.model.step import MAX_STEPS
 from fleetfed.shared.wire.blobs import publishable_card
 
 _POLL: Final = 0.5
@@ -73,7 +73,7 @@ class CatchUpOnce(Runtime):
             version, latest = self._version, coordinator.versions.latest
             if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:
                 # Devices allow one step for each version number, and must undo every version that was lost.
-                version += min(max(version - latest.version - 1, 0), MOST_STEPS)
+                version += min(max(version - latest.version - 1, 0), MAX_STEPS)
             await coordinator.adoption.pause()
             self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
         return tasks if coordinator.context.task else [*tasks, self._stop_when_done()]

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _WORTH_PROCESSES: Final = 1.0
 """Estimated seconds of work in a round from which processes pay for their start."""
-_MOST_PROCESSES: Final = 8
+_MAX_PROCESSES: Final = 8
 """Upper limit of the default number of processes. A container may see many more cores than it can use."""
 _ON_CLUSTER: Final = 32
 """Tasks that are submitted to a cluster at a time. Each takes a thread, and a service may be limited to 64."""
@@ -82,7 +82,7 @@ class Workers:
 
     def __init__(self, config: WorkerConfig) -> None:
         self._config = config
-        self._size = _ON_CLUSTER if config.dask else config.processes or min(os.cpu_count() or 1, _MOST_PROCESSES)
+        self._size = _ON_CLUSTER if config.dask else config.processes or min(os.cpu_count() or 1, _MAX_PROCESSES)
         self._seconds = 0.0
         self._attempts = 0
         self._closed = False

@@ -26,7 +26,7 @@ from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Manifest, PatchRef, Release
 
 _STEP: Final = 1e-4
-_MOST_VALUES: Final = 1024
+_MAX_VALUES: Final = 1024
 """A larger tensor is patched with a sketch."""
 _RELEASE_SECONDS: Final = 300.0
 """A release runs the real model on up to a hundred examples."""
@@ -45,7 +45,7 @@ def try_patching(subject: Subject) -> None:
     for index, slot in enumerate(card.tensors):
         # A moving variance must not become negative.
         scale = np.float32(0 if index in card.statistics else _STEP)
-        values = np.arange(min(slot.size, _MOST_VALUES), dtype=np.int16) % 7 - 3
+        values = np.arange(min(slot.size, _MAX_VALUES), dtype=np.int16) % 7 - 3
         tensors.append((scale, values))
     patch, target = assemble_patch(subject.file.read_bytes(), card.table, tensors)
     with scripted_fleet(subject, MadeUpTrainer()) as fleet:

@@ -30,7 +30,7 @@ from fleetfed.shared.wire.results import Results, RoundResult, short_id
 _ROUND_TIME: Final = 3_600_000
 """Milliseconds for which a round stays open."""
 _SKETCH_SLOTS: Final = 64
-_LEAST_SIMILARITY: Final = 0.8
+_MIN_SIMILARITY: Final = 0.8
 """The cosine between a delta and its update. Rounding leaves more than 0.95."""
 _ENOUGH_VALUES: Final = 16
 """The values from which on the noise is certain to be longer than the update."""
@@ -156,7 +156,7 @@ def _unmask(
 def _check_values(values: Values, scheme: Scheme, card: ModelCard) -> None:
     expected = scheme.sketch(made_up_delta(card))
     found = values.astype(np.float32)
-    if not np.dot(found, expected) > _LEAST_SIMILARITY * np.linalg.norm(found) * np.linalg.norm(expected):
+    if not np.dot(found, expected) > _MIN_SIMILARITY * np.linalg.norm(found) * np.linalg.norm(expected):
         raise JobFailedError("an opened update differs from the result of its training")
 
 

@@ -17,7 +17,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.purposes.evaluate import evaluate_model
 from fleetfed.device.training.faas_messages import (
     CONTENT_TYPE,
-    MOST_TEXT,
+    MAX_TEXT,
     SECRET_HEADER,
     Action,
     Call,
@@ -37,7 +37,7 @@ from fleetfed.shared.wire.topics import check_id
 
 _log = logging.getLogger(__name__)
 
-_MOST_CALL: Final = limits.MAX_BLOB + limits.MIB
+_MAX_CALL: Final = limits.MAX_BLOB + limits.MIB
 _TEXT: Final = "text/plain"
 
 
@@ -91,7 +91,7 @@ class TrainingFunction:
         if not hmac.compare_digest(secret.encode(errors="replace"), self._secret):
             return int(HTTPStatus.UNAUTHORIZED), _TEXT, b"the secret is missing or wrong"
         try:
-            call = codec.decode(Call, body, limit=_MOST_CALL)
+            call = codec.decode(Call, body, limit=_MAX_CALL)
             card = ModelCard.decode(call.card)
             # The id becomes a part of a path.
             check_id(call.device)
@@ -110,7 +110,7 @@ class TrainingFunction:
             _log.warning("%s: %s", call.device, error)
             problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
             reply = Reply(figures=Figures(), problem=problem, text=str(error))
-        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MOST_TEXT]))
+        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MAX_TEXT]))
 
     def _reply(self, call: Call, card: ModelCard, directory: Path, *, until: float) -> Reply:
         path, labels = (

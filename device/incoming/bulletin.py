@@ -7,7 +7,7 @@ from typing import Final, Protocol
 from fleetfed.shared.wire.bulletin import TOPIC_OF, TOPICS, Bulletin, Entry, MessageCache, tag_of
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-MOST_FETCHED: Final = 3
+MAX_FETCHED: Final = 3
 """Topics fetched at a time: what a device's other subscriptions and a download leave of `limits.MAX_SUBSCRIPTIONS`."""
 FETCH_AGAIN: Final = 60_000
 """Milliseconds after which a bulletin renews a subscription that brought nothing. The broker may have rejected it."""
@@ -96,7 +96,7 @@ class BulletinReader:
     def _fetch_missing(self, now: int) -> None:
         unanswered = [topic for topic in self._fetchable if topic in self._unanswered]
         missing = [self._topic(entry) for entry in self._latest.entries if not self.cache.has(entry)]
-        wanted = list(dict.fromkeys(unanswered + missing))[:MOST_FETCHED]
+        wanted = list(dict.fromkeys(unanswered + missing))[:MAX_FETCHED]
         done = [topic for topic in self._subscribed if topic not in wanted]
         if done:
             self._session.unsubscribe(*done)

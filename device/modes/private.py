@@ -26,7 +26,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.modes.interface import PrivacyRules, QuantizedUpdate
-from fleetfed.device.storage.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
+from fleetfed.device.storage.ledger import MAX_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -111,7 +111,7 @@ class DifferentialPrivacy(PrivacyRules):
         """Return the spending after this plan, which is debited once."""
         if plan_hash == spending.last_plan:
             return spending
-        latest = sorted(spending.rounds.items(), key=lambda each: each[1])[1 - MOST_SIGNERS :]
+        latest = sorted(spending.rounds.items(), key=lambda each: each[1])[1 - MAX_SIGNERS :]
         return PrivacySpending(
             participations=spending.participations + 1,
             rounds={**dict(latest), signer.hex(): self._plan.round},

@@ -33,9 +33,9 @@ TOUCH_INTERVAL: Final = 60.0
 MAX_AGE: Final = 3 * TOUCH_INTERVAL
 """Seconds without a change after which the device counts as not running."""
 _NO_DELAYS: Final = Delays()
-_MOST_ROUNDS: Final = 50
+_MAX_ROUNDS: Final = 50
 """Rounds in the file, 400 bytes each: every change rewrites the whole file, often to flash memory."""
-_MOST_BYTES: Final = 4 << 20
+_MAX_BYTES: Final = 4 << 20
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _DELTA: Final = 1e-6
 """The delta at which epsilon is reported if the policy has none."""
@@ -232,17 +232,17 @@ class StatusFile:
                 "loss": 0.0,
                 "outcome": "",
             }
-            if len(self._rounds) > _MOST_ROUNDS:
+            if len(self._rounds) > _MAX_ROUNDS:
                 self._rounds.popitem(last=False)
         return row
 
     def _load(self) -> None:
         """Load the rounds and counts of earlier runs; without them if the file is missing or corrupt."""
         try:
-            if self._path.stat().st_size > _MOST_BYTES:
+            if self._path.stat().st_size > _MAX_BYTES:
                 raise ValueError("it is too large")
             status = json.loads(self._path.read_text())
-            self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MOST_ROUNDS:])
+            self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MAX_ROUNDS:])
             for reason, count in status["rejected"].items():
                 self._rejected.add(str(reason), int(count))
             # Traffic without the part that was reported would be reported again.

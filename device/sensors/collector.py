@@ -18,7 +18,7 @@ from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, S
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid, join_days
-from fleetfed.shared.data.sensor_config import MOST_MACHINES, SensorConfig
+from fleetfed.shared.data.sensor_config import MAX_MACHINES, SensorConfig
 from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series
@@ -26,11 +26,11 @@ from fleetfed.shared.mqtt.message import Message
 
 _log = logging.getLogger(__name__)
 
-MOST_LABELS: Final = 2000
+MAX_LABELS: Final = 2000
 """The labels of one machine's ordinary readings."""
-_MOST_KEPT_LABELS: Final = 10_000
+_MAX_KEPT_LABELS: Final = 10_000
 """Those, and the labels that outlast them."""
-MOST_UNSAVED: Final = 20_000
+MAX_UNSAVED: Final = 20_000
 _FIRST_PAUSE: Final = 2.0
 _LONGEST_PAUSE: Final = 600.0
 """Seconds between writes. The pause grows, so that a new device trains soon and an old one spares its flash."""
@@ -46,7 +46,7 @@ class Machine:
         monitor: makes its results.
         buffers: its readings, by channel.
         days: its readings on earlier days, for a forecaster.
-        labels: how much of `MOST_LABELS` it has used.
+        labels: how much of `MAX_LABELS` it has used.
         unsaved: the labels and alarms that are not stored yet.
     """
 
@@ -144,12 +144,12 @@ class Collector:
                 self._add_reading(reading, now)
             except SkippedError as error:
                 self.skipped[reading.channel, error.cause] += 1
-        if self._unsaved >= MOST_UNSAVED:
+        if self._unsaved >= MAX_UNSAVED:
             self.save(now)
 
     def _add_reading(self, reading: Reading, now: float) -> None:
         if reading.machine not in self.machines:
-            if len(self.machines) >= MOST_MACHINES:
+            if len(self.machines) >= MAX_MACHINES:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._add_machine(reading.machine)
         machine = self.machines[reading.machine]
@@ -188,7 +188,7 @@ class Collector:
         machine = self.machines.get(name)
         if machine is None:
             raise SkippedError(Cause.BAD_MACHINE)
-        if machine.labels >= MOST_LABELS:
+        if machine.labels >= MAX_LABELS:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
         if self.classes and label.find_class(self.classes) is None:
@@ -277,5 +277,5 @@ class Collector:
                 del self.machines[name]
             else:
                 recent = self._store.count_labels(name, now - self._config.keep_seconds)
-                room = min(MOST_LABELS - recent, _MOST_KEPT_LABELS - self._store.count_labels(name))
-                self.machines[name].labels = MOST_LABELS - room
+                room = min(MAX_LABELS - recent, _MAX_KEPT_LABELS - self._store.count_labels(name))
+                self.machines[name].labels = MAX_LABELS - room

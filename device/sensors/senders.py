@@ -6,12 +6,12 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.shared.data.sensor_config import MOST_MACHINES
+from fleetfed.shared.data.sensor_config import MAX_MACHINES
 
 _SETTLE_SECONDS: Final = 3600.0
 """A sender that is alone for this long has replaced the other."""
-_MOST_REMEMBERED: Final = 4 * MOST_MACHINES
-_MOST_FIELDS: Final = 32
+_MAX_REMEMBERED: Final = 4 * MAX_MACHINES
+_MAX_FIELDS: Final = 32
 
 
 @dataclass(slots=True)
@@ -38,12 +38,12 @@ class Senders:
         """Remember the fields that name a record's sender."""
         latest = self._latest.pop(machine, None) or _Latest({})
         self._latest[machine] = latest
-        if len(self._latest) > _MOST_REMEMBERED:
+        if len(self._latest) > _MAX_REMEMBERED:
             del self._latest[next(iter(self._latest))]
         if changed := [path for path, text in sender.items() if latest.names.get(hash(path)) not in (None, hash(text))]:
             self.fields, latest.changed_at = changed, now
         if sender:
-            latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MOST_FIELDS]}
+            latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MAX_FIELDS]}
 
     def are_mixed(self, machine: str, now: float) -> bool:
         """Return whether the sender has changed recently."""

@@ -21,7 +21,7 @@ from fleetfed.shared.system.files import write_atomic
 
 _log = logging.getLogger(__name__)
 
-MOST_WAITING: Final = 2000
+MAX_WAITING: Final = 2000
 """The labels in one inbox. `forget` may fill as many places again, so that other labels cannot block it."""
 _DIGITS: Final = 12
 
@@ -46,7 +46,7 @@ class LabelRelay:
         if label is None:
             for store in filter(Path.exists, self.abandoned):
                 _log.warning("`forget` does not reach a task that the device has left. Delete %s*", store)
-        most = 2 * MOST_WAITING if label is None else MOST_WAITING
+        most = 2 * MAX_WAITING if label is None else MAX_WAITING
         is_complete = True
         for store in self.others:
             try:

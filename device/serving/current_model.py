@@ -102,12 +102,12 @@ class CurrentModel:
         with self._guard:
             return self._refresh().anomaly(x, threshold, machine)
 
-    def detect(self, picture: ArrayLike, *, least_score: float = SHOWN_SCORE) -> Any:
+    def detect(self, picture: ArrayLike, *, min_score: float = SHOWN_SCORE) -> Any:
         """Return an object detector's detections, the best first, or a list of them for a batch.
 
         Args:
             picture: One picture or a batch, as for `predict`.
-            least_score: The score from which a detection counts.
+            min_score: The score from which a detection counts.
 
         Returns:
             A structured array with the fields ``label`` (an index into `classes`), ``score`` and ``box``. A box is its
@@ -117,7 +117,7 @@ class CurrentModel:
             ConfigError: `predict` failed, or the model is not an object detector.
         """
         with self._guard:
-            return self._refresh().detect(picture, least_score)
+            return self._refresh().detect(picture, min_score)
 
     def latest(self) -> LoadedModel:
         """Return the latest released version, which later releases do not change. It is not thread-safe.

@@ -16,7 +16,7 @@ from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
 
-_MOST_OUTPUT: Final = 2000
+_MAX_OUTPUT: Final = 2000
 """Characters of a command's output that are logged: the last ones, which show how it ended."""
 _LOOK: Final = 0.1
 """Seconds between two checks of a command that closed its output, or left it to another program."""
@@ -93,7 +93,7 @@ class ModelCommand:
             status, output = self._follow(child, reading)
         finally:
             os.close(reading)
-        text = output.decode(errors="replace").strip()[-_MOST_OUTPUT:]
+        text = output.decode(errors="replace").strip()[-_MAX_OUTPUT:]
         how = "done" if status == 0 else f"ended by signal {-status}" if status < 0 else f"exit status {status}"
         _log.log(logging.WARNING if status else logging.INFO, "on_model: %s%s", how, f": {text}" if text else "")
 
@@ -107,7 +107,7 @@ class ModelCommand:
             while select.select([reading] if open_ else [], [], [], 0 if ended else _LOOK)[0]:
                 part = os.read(reading, 1 << 16)
                 open_ = bool(part)
-                output = (output + part)[-4 * _MOST_OUTPUT :]
+                output = (output + part)[-4 * _MAX_OUTPUT :]
                 if time.monotonic() > deadline:
                     break
             if ended:

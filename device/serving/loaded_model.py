@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.device.training.anomaly import MIN_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections
@@ -63,14 +63,14 @@ class LoadedModel:
         found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
         return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
 
-    def detect(self, picture: ArrayLike, least_score: float) -> Any:
+    def detect(self, picture: ArrayLike, min_score: float) -> Any:
         """Return the detections in one picture, or a list of them for a batch."""
         if "objects" not in self.about:
             raise ConfigError(f"detect() needs an object detector, but {self.about['name']} is not one. Use predict()")
         objects, outputs = Objects(**self.about["objects"]), self.predict(picture)
         if outputs.ndim == 2:
-            return detections.detect(outputs, objects, least_score)
-        return [detections.detect(each, objects, least_score) for each in outputs]
+            return detections.detect(outputs, objects, min_score)
+        return [detections.detect(each, objects, min_score) for each in outputs]
 
     def name_classes(self, outputs: Any) -> Any:
         """Return the name of the class for the outputs of one example, or a list of names for a batch."""
@@ -133,7 +133,7 @@ class LoadedModel:
             alternative = "" if self._scales_on_device else ", or pass `threshold`"
             raise ConfigError(
                 f"version {self.about['version']} has no anomaly threshold yet, because the device has fewer than "
-                f"{FEWEST_EXAMPLES} held-out examples. Add normal examples{alternative}"
+                f"{MIN_EXAMPLES} held-out examples. Add normal examples{alternative}"
             )
         return entry
 

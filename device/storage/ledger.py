@@ -20,7 +20,7 @@ from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
 
 _FORMAT: Final = 1
-_MOST_FLEETS: Final = 64
+_MAX_FLEETS: Final = 64
 _LEDGER_LOST: Final = (
     "The device cannot take part in rounds without knowing its privacy spending. It needs a new identity: run "
     "`fleetfed revoke ID`, stop the device, delete its state directory, and run `fleetfed join INVITATION --replace` "
@@ -28,7 +28,7 @@ _LEDGER_LOST: Final = (
 )
 
 
-MOST_SIGNERS: Final = 16
+MAX_SIGNERS: Final = 16
 """Coordinators' keys for which the ledger holds the last round."""
 
 
@@ -45,7 +45,7 @@ class PrivacySpending:
     """
 
     participations: Count = 0
-    rounds: Annotated[dict[str, Count], Length(0, MOST_SIGNERS)] = field(default_factory=dict)
+    rounds: Annotated[dict[str, Count], Length(0, MAX_SIGNERS)] = field(default_factory=dict)
     last_plan: Annotated[bytes, Length(0, 32)] = b""
     most: Count = 0
     cost: Annotated[tuple[float, ...], Length(0, 5)] = ()
@@ -80,7 +80,7 @@ NO_SPENDING: Final = PrivacySpending()
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _LedgerFile:
     format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
-    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MOST_FLEETS)] = field(
+    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MAX_FLEETS)] = field(
         default_factory=dict
     )
 
@@ -162,8 +162,8 @@ class Ledger:
             return after != before
 
     def _write(self, accounts: dict[str, PrivacySpending]) -> None:
-        if len(accounts) > _MOST_FLEETS:
-            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MOST_FLEETS} fleets and tasks")
+        if len(accounts) > _MAX_FLEETS:
+            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MAX_FLEETS} fleets and tasks")
         write_atomic(
             self._path, add_checksum(codec.encode(_LedgerFile(accounts=accounts))), mode=0o600, disk=self._disk
         )

@@ -67,7 +67,7 @@ _log = logging.getLogger(__name__)
 
 _HEDGE: Final = 32
 _KEPT_OUTCOMES: Final = 8
-_MOST_FLOORS: Final = 16
+_MAX_FLOORS: Final = 16
 """Coordinators' keys for which the record holds how far they raised the floor."""
 _FORMAT: Final = 1
 _REPLACEABLE: Final = ("cards", "parts", "answers", "messages", "optimizer.bin")
@@ -82,7 +82,7 @@ class _Record:
     release: HeldModel | None = None
     outcomes: Annotated[tuple[Answer, ...], Length(0, _KEPT_OUTCOMES)] = ()
     spent: Count = 0
-    floors: Annotated[dict[str, Count], Length(0, _MOST_FLOORS)] = field(default_factory=dict)
+    floors: Annotated[dict[str, Count], Length(0, _MAX_FLOORS)] = field(default_factory=dict)
     received: Count = field(default=0, metadata=codec.SPARSE)
 
 
@@ -209,7 +209,7 @@ class DeviceStore:
             signer: key of the coordinator that signed it; `discard_untrusted` undoes what it raised.
         """
         if version > self._record.floor:
-            kept = sorted(self._record.floors.items(), key=lambda each: each[1])[1 - _MOST_FLOORS :]
+            kept = sorted(self._record.floors.items(), key=lambda each: each[1])[1 - _MAX_FLOORS :]
             floors = {**dict(kept), signer.hex(): version} if signer else dict(kept)
             self._write_record(replace(self._record, floor=version, floors=floors))
 

@@ -37,9 +37,9 @@ _log = logging.getLogger(__name__)
 
 _LATEST: Final = 1000
 """Examples at the end of the data that are profiled: in a file that grows, the old ones would hide a change."""
-_MOST_BYTES: Final = 1 << 20
-"""Bytes of examples from which the statistics of the inputs are estimated, if these are enough for `_FEWEST`."""
-_FEWEST: Final = 64
+_MAX_BYTES: Final = 1 << 20
+"""Bytes of examples from which the inputs' statistics are estimated, if these are enough for `_MIN_ESTIMATED`."""
+_MIN_ESTIMATED: Final = 64
 
 
 def compare_versions(
@@ -132,7 +132,7 @@ def _profile(data: Dataset, card: ModelCard, analytics: AnalyticsQuery) -> NDArr
     shares = _class_shares(data.take(latest).y, card, analytics.classes) if analytics.classes else np.empty(0)
     if not analytics.channels:
         return shares
-    stride = max(1, len(latest) // max(_FEWEST, _MOST_BYTES // data.take(latest[:1]).x.nbytes))
+    stride = max(1, len(latest) // max(_MIN_ESTIMATED, _MAX_BYTES // data.take(latest[:1]).x.nbytes))
     # One example at a time is converted, since a device has little memory.
     each = np.array([_moments(data.batch(index[None])[0], card)[:, : analytics.channels] for index in latest[::stride]])
     means, variances = each[:, 0], each[:, 1]

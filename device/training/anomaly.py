@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 from fleetfed.device.training.window_score import suspects_of, terms_of
 from fleetfed.shared.data.own_statistics import OwnStatistics
 
-MOST_EXAMPLES: Final = 1000
+MAX_EXAMPLES: Final = 1000
 """The latest held-out examples from which a threshold is computed."""
-FEWEST_EXAMPLES: Final = 5
+MIN_EXAMPLES: Final = 5
 _QUANTILE: Final = 0.99
 _SMALLEST_THRESHOLD: Final = 1e-30
 
@@ -85,7 +85,7 @@ def describe_threshold(errors: NDArray[np.float64], margin: float) -> dict[str, 
     The threshold is the conformal 99 % quantile times a margin. The quantile alone would give 1 % false alarms only on
     a machine that never drifts.
     """
-    if len(errors) < FEWEST_EXAMPLES or not np.isfinite(errors).all():
+    if len(errors) < MIN_EXAMPLES or not np.isfinite(errors).all():
         return None
     rank = min(math.ceil(_QUANTILE * (len(errors) + 1)), len(errors))
     threshold = max(margin * float(np.sort(errors)[rank - 1]), _SMALLEST_THRESHOLD)

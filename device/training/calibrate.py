@@ -15,7 +15,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.own_statistics import find_usual
-from fleetfed.shared.data.readings.examples import MOST_WINDOWS, MachineExamples, read_machines
+from fleetfed.shared.data.readings.examples import MAX_WINDOWS, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
@@ -50,7 +50,7 @@ def calibrate_detector(
     if model.card.series is not None and holdout.statistics:
         return _calibrate_windows(model, holdout, margin, interrupted)
     errors = []
-    for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
+    for index in np.arange(len(holdout))[-anomaly.MAX_EXAMPLES :]:
         if interrupted():
             raise InterruptedCheckError
         x = holdout.batch(index[None])[0]
@@ -69,9 +69,9 @@ def _calibrate_windows(
 ) -> dict[str, Any] | None:
     (own,) = data.statistics
     (windows,) = data.all_inputs.values()
-    x = own.standardize(windows[:: math.ceil(len(windows) / MOST_WINDOWS)] * np.float32(data.scales[0]))
+    x = own.standardize(windows[:: math.ceil(len(windows) / MAX_WINDOWS)] * np.float32(data.scales[0]))
     x = x[find_usual(x)]
-    if len(x) < anomaly.FEWEST_EXAMPLES:
+    if len(x) < anomaly.MIN_EXAMPLES:
         return None
     parts = []
     for chunk in np.split(x, range(_CHUNK, len(x), _CHUNK)):

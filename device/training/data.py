@@ -28,7 +28,7 @@ from fleetfed.shared.system.console import printable
 
 _log = logging.getLogger(__name__)
 
-_MOST_CLASSES: Final = 20
+_MAX_CLASSES: Final = 20
 """Most classes that `TrainingData.describe` lists with their counts."""
 
 
@@ -196,8 +196,8 @@ def _describe_boxes(y: Array, names: tuple[str, ...]) -> list[str]:
 
 def _describe_classes(found: Counter[int], names: tuple[str, ...], output: Output | None) -> str:
     shown = [f"{printable(names[label]) if label < len(names) else label}: {found[label]}" for label in sorted(found)]
-    more = len(shown) - _MOST_CLASSES
-    text = ", ".join(shown[:_MOST_CLASSES]) + (f" and {more} more" if more > 0 else "")
+    more = len(shown) - _MAX_CLASSES
+    text = ", ".join(shown[:_MAX_CLASSES]) + (f" and {more} more" if more > 0 else "")
     return f"{text} (examples of {len(found)} of {output.classes} classes)" if output else text
 
 

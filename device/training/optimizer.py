@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 _PREFIX: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"FFOS"
-_MOST_HEADER: Final = 1024
+_MAX_HEADER: Final = 1024
 
 
 def rule_of(training: Training, *, noise: int) -> Rule:
@@ -99,9 +99,9 @@ class OptimizerState:
         try:
             with self._path.open("rb") as file:
                 magic, size = _PREFIX.unpack(file.read(_PREFIX.size))
-                if magic != _MAGIC or size > _MOST_HEADER:
+                if magic != _MAGIC or size > _MAX_HEADER:
                     raise ValueError("it is not a valid optimizer state file")
-                header = codec.decode(_OptimizerHeader, file.read(size), limit=_MOST_HEADER)
+                header = codec.decode(_OptimizerHeader, file.read(size), limit=_MAX_HEADER)
                 if (header.since, header.layout, header.rule) != (since, model.card.layout, training_signature(rule)):
                     return False
                 if header.round not in counted:

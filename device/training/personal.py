@@ -28,7 +28,7 @@ from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire.metric import worse_by
 
 _MOMENTUM: Final = 0.9
-_MOST_HELD_OUT: Final = 1000
+_MAX_HELD_OUT: Final = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +142,7 @@ def _descend(
 
 
 def _evaluate(model: Model, data: Dataset, batches: Batches, interrupted: Callable[[], bool]) -> Evaluated:
-    chosen = np.linspace(0, len(data) - 1, min(len(data), _MOST_HELD_OUT)).astype(np.intp)
+    chosen = np.linspace(0, len(data) - 1, min(len(data), _MAX_HELD_OUT)).astype(np.intp)
     parts = []
     for start in range(0, len(chosen), model.card.batch):
         if interrupted():

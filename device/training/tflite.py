@@ -52,7 +52,7 @@ from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import DeclineReason
 from fleetfed.shared.wire.metric import Metric
 
-MOST_EXAMPLES: Final = 100
+MAX_EXAMPLES: Final = 100
 """Most examples on which a version is measured. Each takes a call of its own, as in an application."""
 _EVALUATION_MARGIN: Final = 1.5
 """Times that the second evaluation may take as long as the first."""
@@ -354,7 +354,7 @@ def measure(
 
     Args:
         model, card: the fleet's file and card of the version.
-        examples: examples that fit the model; at most `MOST_EXAMPLES` are used, evenly spread.
+        examples: examples that fit the model; at most `MAX_EXAMPLES` are used, evenly spread.
         threads: number of threads of the runtime.
         interrupted: called before every example; returns whether to stop.
         module: as for `Model`.
@@ -392,7 +392,7 @@ def _evaluate(
     runtime: Model | OrdinaryModel, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]
 ) -> Scores:
     """Return two numbers per example, shape (n, 2): one that is finite if the output is, and the score."""
-    chosen = np.linspace(0, len(examples) - 1, min(len(examples), MOST_EXAMPLES)).astype(np.intp)
+    chosen = np.linspace(0, len(examples) - 1, min(len(examples), MAX_EXAMPLES)).astype(np.intp)
     found = np.empty((len(chosen), 2))
     for index, example in enumerate(chosen):
         if interrupted():

@@ -19,9 +19,9 @@ from fleetfed.shared.aggregate.quantize import HARMLESS_FILL
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Optimizer, Plan, Quantization, Training
 
-MOST_COMPENSATION: Final = 5.0
+MAX_COMPENSATION: Final = 5.0
 """Most times that partial work counts: more would mostly amplify noise."""
-MOST_SCALE: Final = 1.5
+MAX_SCALE: Final = 1.5
 """The part of that compensation which scales the delta."""
 _COMPARED_FILL: Final = 0.8 * HARMLESS_FILL
 """The largest rms of an update, relative to the clip, in rounds that detect outliers. It allows for rounding noise."""
@@ -40,8 +40,8 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
     if training.effective_steps and trained.steps:
         scale = _reach(training, training.effective_steps) / _reach(training, trained.steps)
     elif trained.planned > trained.steps:
-        compensation = min(trained.planned / max(trained.steps, 1), MOST_COMPENSATION)
-        scale = min(compensation, MOST_SCALE)
+        compensation = min(trained.planned / max(trained.steps, 1), MAX_COMPENSATION)
+        scale = min(compensation, MAX_SCALE)
         weight *= compensation / scale
     weight = plan.train.weight_of(round(weight))
     parts = {index: part for index, part in enumerate(card.table.splits()) if index not in card.statistics}

@@ -133,7 +133,7 @@ class PlainSum(Summation):
         """
         words, first_meta_word = own.words, self.ring.layout.value_words
         rule = self.rules.plan.robust
-        if rule is not Robust.NONE and len(members) >= robust.FEWEST:
+        if rule is not Robust.NONE and len(members) >= robust.MIN_INPUTS:
             with self._matrix(members, source) as matrix:
                 values = robust.robust_sum(matrix, rule)
             words = self.ring.layout.pack(values, words[first_meta_word:])

@@ -19,7 +19,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.results import (
     KEPT_ROUNDS,
-    MOST_LISTED,
+    MAX_LISTED,
     Results,
     RoundResult,
     contains_id,
@@ -50,7 +50,7 @@ class SiteRound:
 
     def published(self) -> RoundResult:
         """Return the result for the whole site, without its own devices' updates if many of them are left out."""
-        if len(b"".join(self.result.left_out.values())) <= 8 * MOST_LISTED:
+        if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED:
             return self.result
         below = unpack_ids(self.below)
         kept = {why: unpack_ids(names) & below for why, names in self.result.left_out.items()}

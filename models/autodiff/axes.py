@@ -6,7 +6,7 @@ import math
 from collections.abc import Hashable, Sequence
 from typing import Final
 
-_MOST_AXES: Final = 4
+_MAX_AXES: Final = 4
 
 
 def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
@@ -19,7 +19,7 @@ def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
     Returns:
         The axes of each group. A second axis of length 1 is always merged, because it is the original batch axis.
     """
-    spare = len(roles) - _MOST_AXES
+    spare = len(roles) - _MAX_AXES
     if len(roles) > 1 and roles[1] is None:
         spare = max(spare, 1)
     starts, current = [0], roles[0]

@@ -14,7 +14,7 @@ import numpy as np
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.shapes import cut_axis, take
 from fleetfed.models.autodiff.tensor import Tensor, total, untaped
-from fleetfed.shared.model.boxes import MOST_BOXES, Objects
+from fleetfed.shared.model.boxes import MAX_BOXES, Objects
 from fleetfed.shared.model.detections import CLAIMED, LOSS_SCALE
 
 
@@ -24,7 +24,7 @@ def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
     boxes = [cut_axis(used, 2, at, at + 1) for at in range(4)]
     logits = cut_axis(used, 2, 4, None)
     with untaped(scores.graph):
-        labels = [cut_axis(targets, 2, at, at + 1).reshape(-1, 1, MOST_BOXES) for at in range(5)]
+        labels = [cut_axis(targets, 2, at, at + 1).reshape(-1, 1, MAX_BOXES) for at in range(5)]
         claims = _claims(_overlap(boxes, labels[1:]))
         is_claimed = total(claims, [2])
         label, *wanted = (total(claims * each, [2]) for each in labels)
@@ -39,7 +39,7 @@ def _claims(quality: Tensor) -> Tensor:
     near_best = quality * f.step(quality - f.largest(quality, 1) * CLAIMED)
     is_best = 1.0 - f.step(f.maximum(f.largest(near_best, 2), 1e-12) - near_best)
     # Of equal labels, the first wins.
-    ranks = is_best * np.arange(MOST_BOXES, 0, -1, dtype=np.float32)
+    ranks = is_best * np.arange(MAX_BOXES, 0, -1, dtype=np.float32)
     return f.step(ranks - f.maximum(f.largest(ranks, 2) - 0.5, 0.5))
 
 

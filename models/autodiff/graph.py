@@ -18,7 +18,7 @@ Shape = tuple[int, ...]
 
 FREE: Final = 2
 """The number of examples that stands for any number. It is not 1, because axes of length 1 are dropped."""
-_MOST_OPERATORS: Final = 200_000
+_MAX_OPERATORS: Final = 200_000
 _INITIALIZER: Final = 1
 """The index of the subgraph that gives the variables their first values. Applications run subgraph 0."""
 _TYPES: Final = {
@@ -193,8 +193,8 @@ class Graph:
         return self._variables[name]
 
     def _add(self, kind: str, inputs: Sequence[Value], outputs: Sequence[Value], options: Any = None) -> Any:
-        if len(self._operators) >= _MOST_OPERATORS:
-            raise ConfigError(f"training needs more than {_MOST_OPERATORS:,} operators. Use a smaller model")
+        if len(self._operators) >= _MAX_OPERATORS:
+            raise ConfigError(f"training needs more than {_MAX_OPERATORS:,} operators. Use a smaller model")
         operator = schema.OperatorT()
         operator.opcodeIndex = code_of(self._file.model, getattr(schema.BuiltinOperator, kind))
         operator.inputs = [self._number(each) for each in inputs]

@@ -15,11 +15,11 @@ from fleetfed.models.autodiff.graph import Value, options
 from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, transpose
 from fleetfed.models.autodiff.tensor import Gradient, Tensor, elementwise, record, spread, total
 
-_MOST_CHANNELS: Final = 4096
+_MAX_CHANNELS: Final = 4096
 """Of a depthwise convolution whose kernel changes. Beyond 4,832, both runtimes never finish it."""
 _PART: Final = 1 << 19
-"""Values of a convolution's patches that are gathered at once, unless that makes more than `_MOST_PARTS` parts."""
-_MOST_PARTS: Final = 4
+"""Values of a convolution's patches that are gathered at once, unless that makes more than `_MAX_PARTS` parts."""
+_MAX_PARTS: Final = 4
 
 
 def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
@@ -148,7 +148,7 @@ def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
         return graph.compute("ADD", [a, b], np.broadcast_shapes(a.shape, b.shape), dtype="int32")
 
     corners, offsets = pixels(window.positions(x), window.strides), pixels(window.size, window.dilations)
-    parts = min(math.ceil(examples * len(corners) * len(offsets) * channels / _PART), _MOST_PARTS, examples)
+    parts = min(math.ceil(examples * len(corners) * len(offsets) * channels / _PART), _MAX_PARTS, examples)
     # The graph adds the indices, so that the file does not hold one for each pixel of each patch.
     of_example = add(graph.integers(corners[:, None]), graph.integers(offsets))
     flat = x.reshape(-1, channels)
@@ -195,7 +195,7 @@ def _depthwise_kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tenso
     x = transpose(x, 1, 2, 0, 3).reshape(1, *x.shape[1:3], -1)
     flow = transpose(flow, 1, 2, 0, 3).reshape(1, down, across, -1)
     back, parts = Window((down, across), strides=window.dilations, dilations=window.strides), []
-    for first in range(0, examples * channels, _MOST_CHANNELS):
-        last = first + _MOST_CHANNELS
+    for first in range(0, examples * channels, _MAX_CHANNELS):
+        last = first + _MAX_CHANNELS
         parts.append(convolve(cut_axis(x, 3, first, last), cut_axis(flow, 3, first, last), None, back, depthwise=True))
     return total(concatenate(parts, 3).reshape(-1, examples, channels), [1])

@@ -12,7 +12,7 @@ from fleetfed.models.autodiff.axes import merge_unchanged, merged
 from fleetfed.models.autodiff.graph import options
 from fleetfed.models.autodiff.tensor import Gradient, Tensor, record, spread, total
 
-_MOST_AXES: Final = 5
+_MAX_AXES: Final = 5
 """Of a tensor that the runtimes pad or slice."""
 
 
@@ -52,7 +52,7 @@ def pad(x: Tensor, widths: Sequence[Sequence[int]], value: float = 0.0) -> Tenso
         return x
     shape = [size + sum(width) for size, width in zip(x.shape, widths, strict=True)]
     groups = merge_unchanged(x.shape, shape)
-    if len(groups) > _MOST_AXES:
+    if len(groups) > _MAX_AXES:
         first = np.zeros_like(widths)
         axis = int(np.argmax(np.not_equal(x.shape, shape)))
         first[axis] = widths[axis]
@@ -80,7 +80,7 @@ def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
         return x
     if not all(shape):
         raise ValueError("a slice is empty")
-    if len(merge_unchanged(x.shape, shape)) > _MOST_AXES:
+    if len(merge_unchanged(x.shape, shape)) > _MAX_AXES:
         for axis, kept in enumerate(ranges):
             x = cut_axis(x, axis, kept[0], kept[-1] + 1, abs(kept.step))
         return x

@@ -23,7 +23,7 @@ from fleetfed.shared.version import VERSION
 
 _log = logging.getLogger(__name__)
 
-MOST_BYTES: Final = 512 << 20
+MAX_BYTES: Final = 512 << 20
 _SUFFIX: Final = ".built"
 _LIBRARIES: Final = (
     "tensorflow",
@@ -64,7 +64,7 @@ def load(key: bytes) -> list[bytes] | None:
 def store(key: bytes, parts: Sequence[bytes]) -> None:
     """Keep some bytes for a key, which must cover everything that they depend on."""
     path = _path(key)
-    if path is None or sum(map(len, parts)) > MOST_BYTES // 2:
+    if path is None or sum(map(len, parts)) > MAX_BYTES // 2:
         return
     try:
         # An entry holds a model's weights, and becomes code that devices run.
@@ -99,7 +99,7 @@ def _trim(root: Path) -> None:
     # The pattern includes the temporary files of writers that were killed.
     for path in sorted(root.glob(f"*{_SUFFIX}*"), key=lambda each: each.stat().st_mtime_ns, reverse=True):
         total += path.stat().st_size
-        if total > MOST_BYTES:
+        if total > MAX_BYTES:
             path.unlink()
 
 

@@ -23,10 +23,10 @@ Tensor = Any
 _USES_WEIGHTS: Final = re.compile(r"MatMul|Conv|Einsum|While|TensorList|PartitionedCall")
 _NORMALIZES: Final = re.compile(r"Rsqrt|FusedBatchNorm")
 """Operations of batch and layer normalization, which adapt to any scale."""
-_LEAST_GAIN: Final = 0.25
-_MOST_GAIN: Final = 8.0
+_MIN_GAIN: Final = 0.25
+_MAX_GAIN: Final = 8.0
 """Gains between these two are those of a model for values around 1; ImageNet's standardization has 4.5."""
-_MOST_OFFSET: Final = 10.0
+_MAX_OFFSET: Final = 10.0
 
 
 def scaled_inputs(programs: Programs) -> list[Input]:
@@ -95,7 +95,7 @@ def _judge(at_zero: Any, at_one: Any, *, normalizes: bool) -> Scaling:
     if not changed.any():
         return Scaling.OTHER
     gain, offset = np.abs(at_one - at_zero)[changed], np.abs(at_zero)[changed]
-    if ((gain < _LEAST_GAIN) | (offset > _MOST_OFFSET * gain)).all():
+    if ((gain < _MIN_GAIN) | (offset > _MAX_OFFSET * gain)).all():
         return Scaling.RAW
-    plain = (gain >= _LEAST_GAIN) & (gain <= _MOST_GAIN) & (offset <= _MOST_OFFSET)
+    plain = (gain >= _MIN_GAIN) & (gain <= _MAX_GAIN) & (offset <= _MAX_OFFSET)
     return Scaling.NONE if plain.all() and not normalizes else Scaling.OTHER

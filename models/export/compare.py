@@ -21,7 +21,7 @@ from fleetfed.shared.model.ordinary import quantized, real_values
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.wire.metric import AP50, Metric, Score
 
-_MOST_EXAMPLES: Final = 2000
+_MAX_EXAMPLES: Final = 2000
 
 
 class Comparison:
@@ -41,7 +41,7 @@ class Comparison:
 
     def __init__(self, path: Path, card: ModelCard) -> None:
         data = dataset.load(DataConfig(path=path), card)
-        chosen = np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES]
+        chosen = np.random.default_rng(0).permutation(len(data))[:_MAX_EXAMPLES]
         self._data = data.take(chosen)
         self._card = card
         self.examples = len(chosen)

@@ -16,7 +16,7 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
-MOST_EXAMPLES: Final = 500
+MAX_EXAMPLES: Final = 500
 """More of them hardly change the ranges that are found."""
 
 
@@ -29,7 +29,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
         data: a .tflite that infers and trains.
         card: its card.
         examples: representative examples, as `Dataset.batch` returns them. The ranges of all values follow from the
-            first `MOST_EXAMPLES`.
+            first `MAX_EXAMPLES`.
 
     Raises:
         ConfigError: TensorFlow is not installed, or the model has an operation without an integer form.
@@ -54,7 +54,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     from tensorflow.lite.python.optimize.calibrator import Calibrator
 
     def feeds() -> Iterator[list[Array]]:
-        for example in examples[:MOST_EXAMPLES]:
+        for example in examples[:MAX_EXAMPLES]:
             parts = [example] if examples.dtype.names is None else [example[name] for name in names]
             yield [np.asarray(part)[None] for part in parts]
 

@@ -13,7 +13,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.targets import UNUSED_LABELS
 from fleetfed.shared.model.arrays import Array, join, part_of
-from fleetfed.shared.model.attachments import MOST_EXAMPLES
+from fleetfed.shared.model.attachments import MAX_EXAMPLES
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import INT32
 
@@ -44,7 +44,7 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[s
         data = dataset.load(DataConfig(path=Path(source)), card)
     else:
         data = dataset.load(DataConfig(), card, arrays=source)
-    chosen = data.take(np.random.default_rng(0).permutation(len(data))[:MOST_EXAMPLES])
+    chosen = data.take(np.random.default_rng(0).permutation(len(data))[:MAX_EXAMPLES])
     return chosen, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS]
 
 

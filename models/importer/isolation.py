@@ -26,7 +26,7 @@ _BASE_SECONDS: Final = 30
 _SECONDS_PER_MB: Final = 30
 """Together the limit of CPU time for a batch of 16. Real models take less than a tenth of it on a laptop."""
 _MAX_LINES: Final = 20
-_LEAST_MEMORY: Final = 4 << 30
+_MIN_MEMORY: Final = 4 << 30
 
 
 def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
@@ -76,7 +76,7 @@ def _crash(code: int, log: bytes, seconds: int) -> Problem:
 
 
 def _limit(seconds: int) -> None:
-    memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _LEAST_MEMORY)
+    memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _MIN_MEMORY)
     for kind, limit in ((resource.RLIMIT_CPU, seconds), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
         # The user's own limit may be lower, and macOS does not limit the address space.
         with contextlib.suppress(ValueError, OSError):

@@ -29,7 +29,7 @@ _FILE_NAME: Final = 0
 _FILE_TYPE: Final = 2
 _NORMALIZATION: Final = 1
 _AXIS_LABELS: Final = 2
-_MOST_ENTRIES: Final = 64
+_MAX_ENTRIES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ def parse_metadata(content: bytes, inputs: list[int], outputs: list[int]) -> Met
 
 
 def _entries(table: Table, vector: int) -> list[Table]:
-    return [table.entry(vector, index) for index in range(min(table.count(vector), _MOST_ENTRIES))]
+    return [table.entry(vector, index) for index in range(min(table.count(vector), _MAX_ENTRIES))]
 
 
 def _pixels(normalization: Table) -> Pixels:
-    mean = normalization.vector(_NORMALIZATION_MEAN, "<f4")[:_MOST_ENTRIES]
-    std = normalization.vector(_NORMALIZATION_STD, "<f4")[:_MOST_ENTRIES]
+    mean = normalization.vector(_NORMALIZATION_MEAN, "<f4")[:_MAX_ENTRIES]
+    std = normalization.vector(_NORMALIZATION_STD, "<f4")[:_MAX_ENTRIES]
     if not (mean.size and std.size and np.isfinite(mean).all() and np.isfinite(std).all() and std.min() > 0):
         raise ValueError("an input's mean or standard deviation is invalid")
     black, white = ((byte - mean.astype(np.float64)) / std for byte in (0, 255))

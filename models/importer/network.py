@@ -28,7 +28,7 @@ _DTYPES: Final = {
     for name in ("float32", "float16", "int64", "int32", "int16", "int8", "uint8", "bool", "complex64")
 }
 _UNKNOWN: Final = np.dtype(object)
-_MOST_ENTRIES: Final = 200_000
+_MAX_ENTRIES: Final = 200_000
 """Of tensors and operators. The parser would otherwise follow millions of references to the same few bytes."""
 
 
@@ -104,10 +104,10 @@ def parse_original(data: bytes | bytearray) -> Any:
         raise ValueError("it does not begin with TFLite's file identifier")
     root = schema.Model.GetRootAsModel(data, 0)
     entries = root.BuffersLength() + root.SubgraphsLength()
-    for index in range(min(root.SubgraphsLength(), _MOST_ENTRIES)):
+    for index in range(min(root.SubgraphsLength(), _MAX_ENTRIES)):
         entries += root.Subgraphs(index).TensorsLength() + root.Subgraphs(index).OperatorsLength()
-    if entries > _MOST_ENTRIES:
-        raise ValueError(f"it lists {entries:,} tensors and operators, and the limit is {_MOST_ENTRIES:,}")
+    if entries > _MAX_ENTRIES:
+        raise ValueError(f"it lists {entries:,} tensors and operators, and the limit is {_MAX_ENTRIES:,}")
     model = parse(data)
     for buffer in model.buffers:
         if buffer.offset > 1:

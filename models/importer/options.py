@@ -12,7 +12,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 
 _TASKS = (Task.CLASSIFICATION, Task.MULTI_LABEL, Task.REGRESSION, Task.RECONSTRUCTION)
-_MOST_CLASSES = 65_536
+_MAX_CLASSES = 65_536
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,10 +65,10 @@ class ImportOptions:
             raise ConfigError(f"`objective` must be one of {', '.join(_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:
             raise ConfigError(f"`last_layers` must not be negative, got {self.last_layers}")
-        if self.classes and not 2 <= self.classes <= _MOST_CLASSES:
-            raise ConfigError(f"`classes` must be between 2 and {_MOST_CLASSES:,}, not {self.classes}")
-        if not 0 <= self.add_classes <= _MOST_CLASSES:
-            raise ConfigError(f"`add_classes` must be between 0 and {_MOST_CLASSES:,}, not {self.add_classes}")
+        if self.classes and not 2 <= self.classes <= _MAX_CLASSES:
+            raise ConfigError(f"`classes` must be between 2 and {_MAX_CLASSES:,}, not {self.classes}")
+        if not 0 <= self.add_classes <= _MAX_CLASSES:
+            raise ConfigError(f"`add_classes` must be between 0 and {_MAX_CLASSES:,}, not {self.add_classes}")
         if self.classes and self.add_classes:
             raise ConfigError("`classes` replaces the head and `add_classes` keeps it. Use only one of them")
         if self.rehearse and self.examples is None:

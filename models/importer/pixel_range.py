@@ -10,9 +10,9 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.pixels import UNKNOWN, USUAL, Pixels
 
-_MOST_UNSEEN: Final = 0.1
+_MAX_UNSEEN: Final = 0.1
 """The part of a range that calibration may have missed, because its pictures had no pure black or white."""
-_LEAST_HELD: Final = 0.6
+_MIN_HELD: Final = 0.6
 _ROUNDING: Final = 1.5 / 255
 """The part of a range by which a quantizer moves its ends, so that 0 falls on a step."""
 _KEEPS_VALUES: Final = ("QUANTIZE", "RESHAPE", "TRANSPOSE", "EXPAND_DIMS")
@@ -38,7 +38,7 @@ def with_pixel_range(
         return unknown, "the file's metadata does not fit the input"
     if declared is not None and usual is not None and not _matches(declared.range, usual):
         return unknown, f"the file's metadata specifies {declared}, but its quantization suggests {usual}"
-    if declared is not None and _held_share(network, number, declared) < _LEAST_HELD:
+    if declared is not None and _held_share(network, number, declared) < _MIN_HELD:
         return unknown, f"the file's metadata specifies {declared}, which its quantization cannot hold"
     pixels = declared or usual
     if pixels is None:
@@ -55,7 +55,7 @@ def with_pixel_range(
 def check_held(network: Network, number: int, pixels: Pixels) -> None:
     """Raise `ConfigError` if an input's quantization clips much of the range that the user has given."""
     limits = _quantized_range(network, number)
-    if limits and _held_share(network, number, pixels) < _LEAST_HELD:
+    if limits and _held_share(network, number, pixels) < _MIN_HELD:
         raise ConfigError(
             f"its input is quantized from {limits[0]:.4g} to {limits[1]:.4g}, and cannot hold the range {pixels}. Omit "
             "--input-range, or pass the real values instead of the integers that your application stores"
@@ -92,7 +92,7 @@ def _quantized_range(network: Network, number: int) -> tuple[float, float] | Non
     return None
 
 
-def _matches(limits: tuple[float, float], pixels: Pixels, *, unseen: float = _MOST_UNSEEN) -> bool:
+def _matches(limits: tuple[float, float], pixels: Pixels, *, unseen: float = _MAX_UNSEEN) -> bool:
     """Return whether some limits lie within a pixel range, and leave out at most this part of it."""
     black, white = pixels.range
     gaps = (limits[0] - black) / (white - black), (white - limits[1]) / (white - black)

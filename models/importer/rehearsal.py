@@ -15,15 +15,15 @@ from fleetfed.models.importer.original import Original
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.attachments import MOST_EXAMPLE_BYTES, Rehearsal
+from fleetfed.shared.model.attachments import MAX_EXAMPLE_BYTES, Rehearsal
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.detections import as_target
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of
 from fleetfed.shared.system.output import format_size
 
-_FEWEST: Final = 16
-_FEWEST_PICTURES: Final = 10
+_MIN_EXAMPLES: Final = 16
+_MIN_PICTURES: Final = 10
 """For an object detector. Only 13 pictures of 640 x 640 pixels fit."""
 _HELD_OUT: Final = 0.2
 _UNLIKELY: Final = -10.0
@@ -48,11 +48,11 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
         )
     x = examples.x if examples.x.dtype == np.uint8 else examples.x.astype(card.inputs[0].dtype)
     example_bytes = x[0].nbytes + 4 * math.prod(card.output.rehearsed_shape)
-    x = x[: MOST_EXAMPLE_BYTES // example_bytes]
-    fewest = _FEWEST_PICTURES if card.objects else _FEWEST
+    x = x[: MAX_EXAMPLE_BYTES // example_bytes]
+    fewest = _MIN_PICTURES if card.objects else _MIN_EXAMPLES
     if len(x) < fewest:
         raise ConfigError(
-            f"rehearsal needs at least {fewest} examples within {format_size(MOST_EXAMPLE_BYTES)}, but got "
+            f"rehearsal needs at least {fewest} examples within {format_size(MAX_EXAMPLE_BYTES)}, but got "
             f"{len(examples)} of {format_size(example_bytes)} each. Pass more --examples, or omit --rehearse"
         )
     examples = examples.take(np.arange(len(x)))

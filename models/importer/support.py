@@ -16,7 +16,7 @@ _STATEFUL: Final = frozenset({"READ_VARIABLE", "SVDF", "RNN", "LSTM", "CIRCULAR_
 _CONTROL_FLOW: Final = frozenset({"WHILE", "IF"})
 _RANDOM: Final = frozenset({"RANDOM_UNIFORM", "RANDOM_STANDARD_NORMAL", "MULTINOMIAL"})
 _EDGE_TPU: Final = "edgetpu-custom-op"
-_MOST_LISTED: Final = 8
+_MAX_LISTED: Final = 8
 
 
 def choose_outputs(network: Network, wanted: Sequence[str]) -> Network:
@@ -61,7 +61,7 @@ def find_problems(network: Network, *, has_decoder: bool = False) -> list[Proble
     first_of_kind: dict[str, Node] = {}
     for node in _unsupported(network):
         first_of_kind.setdefault(node.kind, node)
-    for node in list(first_of_kind.values())[:_MOST_LISTED]:
+    for node in list(first_of_kind.values())[:_MAX_LISTED]:
         problems.append(_operator_problem(network, node))
     return problems
 
@@ -131,4 +131,4 @@ def _list_candidates(network: Network) -> str:
         tensor = network.tensors[number]
         if number in usable and tensor.is_real:
             found.append(f"{number} ({tensor.name!r}, shape {tensor.shape})")
-    return ", ".join(found[:_MOST_LISTED])
+    return ", ".join(found[:_MAX_LISTED])

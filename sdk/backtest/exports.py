@@ -33,7 +33,7 @@ __all__ = ["Exports", "Hints", "read_exports"]
 
 _SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
 _STRAY_SECONDS: Final = 365 * 86_400
-_MOST_STRAY: Final = 0.01
+_MAX_STRAY: Final = 0.01
 _EARLY_END: Final = 0.9
 _PROGRESS_RECORDS: Final = 5000
 
@@ -262,7 +262,7 @@ def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
 def _without_stray_times(readings: dict[str, Array], skipped: Skipped) -> dict[str, Array]:
     """Skip a few readings that are over a year from all others, such as those of a logger whose clock was not set."""
     times = max(readings.values(), key=len)["time"]
-    outer = int(_MOST_STRAY * len(times))
+    outer = int(_MAX_STRAY * len(times))
     first, last = times[outer] - _STRAY_SECONDS, times[-1 - outer] + _STRAY_SECONDS
     kept = {name: each[(each["time"] >= first) & (each["time"] <= last)] for name, each in readings.items()}
     for name, each in readings.items():

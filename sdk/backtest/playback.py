@@ -31,7 +31,7 @@ from fleetfed.shared.model.series import Series
 
 STATES: Final = tuple(ResultState)
 _BATCH_VALUES: Final = 1 << 19
-_MOST_ROWS: Final = 100_000_000
+_MAX_ROWS: Final = 100_000_000
 
 
 def result_dtype(series: Series) -> np.dtype[Any]:
@@ -78,7 +78,7 @@ class MachineLog:
         fitting_rows = config.readings_bytes // (READING.itemsize * len(series.channels))
         self.keep_seconds = min((config.sensors or SensorConfig()).keep_seconds, fitting_rows * series.period)
         self.grid = Grid(series, recording, self.keep_seconds)
-        self.rows = reduce(np.union1d, (self.grid.recorded_rows(_MOST_ROWS, at) for at in range(len(series.names))))
+        self.rows = reduce(np.union1d, (self.grid.recorded_rows(_MAX_ROWS, at) for at in range(len(series.names))))
         silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
         if silent or not len(self.rows):
             raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names)}")

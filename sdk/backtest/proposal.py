@@ -14,14 +14,14 @@ from fleetfed.sdk.backtest.columns import Hints
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.series import MOST_CHANNELS, MOST_ROWS
+from fleetfed.shared.model.series import MAX_CHANNELS, MAX_ROWS
 
 _WEEK: Final = 7 * 86_400
 _PERIODS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 86_400)
 _GAP_STEPS: Final = 5
 _WIDEST: Final = 1e15
 _STRAY_READINGS: Final = 3
-_FEWEST_VALUES: Final = 8
+_MIN_VALUES: Final = 8
 _RISES_PER_RESET: Final = 50
 
 
@@ -48,8 +48,8 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
         reasons.append(f"{objection}: {first_names([name for name in units if objections[name] == objection])}")
     if not kept:
         raise ConfigError(f"no column suits a detector ({'; '.join(reasons)}). Choose some with --channel")
-    if len(kept) > MOST_CHANNELS:
-        raise ConfigError(f"the logs have {len(kept)} channels, but a model takes {MOST_CHANNELS}. Pass --channel")
+    if len(kept) > MAX_CHANNELS:
+        raise ConfigError(f"the logs have {len(kept)} channels, but a model takes {MAX_CHANNELS}. Pass --channel")
     steps = {name: np.concatenate([np.zeros(0), *(np.diff(each["time"]) for each in early[name])]) for name in units}
     period = hints.period or _period([steps[name] for name in kept if len(steps[name])])
     lines = ['model = "detector"', f"period = {period!r}", "", "# Narrow each range, so that error codes are outside."]
@@ -96,7 +96,7 @@ def _objection(readings: list[Array], machines: int) -> str:
 def _far_values(readings: list[Array]) -> list[float]:
     """Return the lowest and the highest value, if more than the span of the others lies between it and them."""
     values = np.unique(np.concatenate([np.zeros(0), *(each["value"] for each in readings)]))
-    if len(values) < _FEWEST_VALUES:
+    if len(values) < _MIN_VALUES:
         return []
     span = values[-2] - values[1]
     # Zero is usually a machine that is off.
@@ -121,11 +121,11 @@ def _period(steps: list[Array]) -> float:
 def _max_gap(steps: Array, period: float) -> float:
     """Return five steps for a regular sensor, and three times the longest silence for one that reports changes."""
     if not len(steps):
-        return MOST_ROWS * period
+        return MAX_ROWS * period
     gap = _GAP_STEPS * max(period, float(np.median(steps)))
     if not _is_regular(steps):
         gap = max(gap, 3 * float(steps.max()))
-    return min(round(gap, 2), MOST_ROWS * period)
+    return min(round(gap, 2), MAX_ROWS * period)
 
 
 def _limit(readings: list[Array]) -> float:

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import numpy as np
 
 from fleetfed.device.sensors import monitor
-from fleetfed.device.training.anomaly import FEWEST_EXAMPLES
+from fleetfed.device.training.anomaly import MIN_EXAMPLES
 from fleetfed.device.training.calibrate import Inferring
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
@@ -118,7 +118,7 @@ def replay(
     card, series = start.card, series_of(start.card)
     logs, problems = _usable_logs(recordings, series, options.data)
     spans = {name: log.span for name, log in logs.items()}
-    least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else FEWEST_EXAMPLES)
+    least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, least_rows=least)
     has_alone = options.alone and len(logs) > 1
     has_z_scores = options.baseline and card.is_detector
@@ -182,7 +182,7 @@ class _Fleet:
                 self._serve(self._stand_in, since, before, on_rows)
                 continue
             stored = (each.examples(times.starts[name] + since) for name, each in self.machines.items())
-            if examples := [each for each in stored if len(each.x) >= FEWEST_EXAMPLES]:
+            if examples := [each for each in stored if len(each.x) >= MIN_EXAMPLES]:
                 self._train(examples)
             with open_as_application(self.run.model, self.run.card) as model:
                 self._serve(model if self._version else None, since, before, on_rows)

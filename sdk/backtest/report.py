@@ -24,8 +24,8 @@ from fleetfed.shared.model.arrays import Array
 ALARM_COLUMNS: Final = ("machine", "start", "duration", "score", "channel", "fault")
 _ROWS_AT_ONCE: Final = 10_000
 _BINS: Final = 1200
-_MOST_ZOOMS: Final = 5
-_MOST_PLOTTED: Final = 50
+_MAX_ZOOMS: Final = 5
+_MAX_PLOTTED: Final = 50
 _STYLE: Final = (
     "body{font:15px/1.5 system-ui,sans-serif;max-width:75rem;margin:2rem auto;padding:0 1rem;color:#222}"
     "table{border-collapse:collapse}td,th{padding:.2rem 1.5rem .2rem 0;border-bottom:1px solid #ddd;text-align:left}"
@@ -35,7 +35,7 @@ _STYLE: Final = (
 
 def strongest(alarms: Iterable[Alarm]) -> list[Alarm]:
     """Return the few alarms with the highest scores."""
-    return sorted(alarms, key=lambda each: -each.score)[:_MOST_ZOOMS]
+    return sorted(alarms, key=lambda each: -each.score)[:_MAX_ZOOMS]
 
 
 def alarm_row(alarm: Alarm) -> list[str]:
@@ -113,9 +113,9 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
         f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>",
     ]
     by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
-    if len(by_alarms) > _MOST_PLOTTED:
-        parts.append(f"<p>These are {_MOST_PLOTTED} of {len(by_alarms)} machines. Those with alarms come first.</p>")
-    for name in by_alarms[:_MOST_PLOTTED]:
+    if len(by_alarms) > _MAX_PLOTTED:
+        parts.append(f"<p>These are {_MAX_PLOTTED} of {len(by_alarms)} machines. Those with alarms come first.</p>")
+    for name in by_alarms[:_MAX_PLOTTED]:
         log = backtest.logs[name]
         parts += [f"<h3>{escape(name)}</h3>", _plot(backtest, name, alarms, *log.span)]
         levels = zip(log.series.names, describe_levels(backtest.calibrations[name]), strict=False)

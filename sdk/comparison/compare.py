@@ -28,7 +28,7 @@ from fleetfed.shared.wire.metric import Score
 
 RUN: Final = "FleetFed"
 INITIAL: Final = "initial model"
-_MOST_ALONE: Final = 50
+_MAX_ALONE: Final = 50
 """The most devices that train alone. Measuring each on the examples of all others takes quadratic time."""
 _BAR: Final = 30
 _T = TypeVar("_T")
@@ -150,9 +150,9 @@ class _Trials:
 
     def alone(self) -> Result:
         names = self._participants
-        if len(names) > _MOST_ALONE:
-            self.notes.append(f"A random sample of {_MOST_ALONE} of the {len(names)} devices trained alone.")
-            names = np.random.default_rng(self._experiment.seed).choice(names, _MOST_ALONE, replace=False).tolist()
+        if len(names) > _MAX_ALONE:
+            self.notes.append(f"A random sample of {_MAX_ALONE} of the {len(names)} devices trained alone.")
+            names = np.random.default_rng(self._experiment.seed).choice(names, _MAX_ALONE, replace=False).tolist()
         found = [self._measure(self._train_alone(name)) for name in self._steps(ALONE, names)]
         return Result(
             metrics=_mean([each.metrics for each in found]),

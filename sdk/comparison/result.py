@@ -13,7 +13,7 @@ from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import AP50, PER_CLASS, Metric
 
 _FRACTIONS: Final = (Metric.ACCURACY, *PER_CLASS)
-_MOST_CLASSES: Final = 10
+_MAX_CLASSES: Final = 10
 _LOGARITHMIC: Final = 100
 """The ratio of the largest to the smallest score above which the plot is logarithmic."""
 
@@ -90,7 +90,7 @@ class Comparison:
             ConfigError: Matplotlib is not installed.
         """
         recall = next(iter(self.rows.values())).recall
-        classes = sorted(recall, key=recall.__getitem__)[:_MOST_CLASSES]
+        classes = sorted(recall, key=recall.__getitem__)[:_MAX_CLASSES]
         figure = figure or plots.new_figure()
         figure.set(size_inches=(11 if classes else 8, 4.2), layout_engine="constrained")
         panels = figure.subplots(1, 2 if classes else 1, squeeze=False)[0]

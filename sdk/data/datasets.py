@@ -31,10 +31,10 @@ MINIMUM: Final = 16
 _VALIDATION: Final = 0.2
 _MNIST_PER_DEVICE: Final = 600
 """As many as FedKeeper's 100 clients had of 60,000."""
-_MOST_MIB: Final = 4096
+_MAX_MIB: Final = 4096
 """Largest size in MiB of a file with the examples of all devices."""
 _ENDINGS: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
-_MOST_NAMED: Final = 10
+_MAX_NAMED: Final = 10
 """Most files whose problems one error lists."""
 _VALIDATION_FILE: Final = "validation"
 _TAKEN: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
@@ -154,7 +154,7 @@ def load(
     """
     rng = np.random.default_rng(partitioning.seed)
     path = Path(source)
-    reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
+    reading = replace(reading or DataConfig(), max_mib=_MAX_MIB)
     notes: list[str] = []
     if is_per_device(path):
         # Pooled examples have no statistics of their own, and pooled windows would overlap those that train.
@@ -306,8 +306,8 @@ def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig, no
         return found
     if len(paths) == 1:
         raise ConfigError(wrong[0])
-    more = [f"and {len(wrong) - _MOST_NAMED} more"] if len(wrong) > _MOST_NAMED else []
-    lines = "".join(f"\n- {line}" for line in (*wrong[:_MOST_NAMED], *more))
+    more = [f"and {len(wrong) - _MAX_NAMED} more"] if len(wrong) > _MAX_NAMED else []
+    lines = "".join(f"\n- {line}" for line in (*wrong[:_MAX_NAMED], *more))
     raise ConfigError(f"{len(wrong)} of {len(paths)} files cannot be used. Fix or remove them:{lines}")
 
 

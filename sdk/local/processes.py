@@ -21,7 +21,7 @@ _PR_SET_PDEATHSIG: Final = 1
 STOP_SECONDS: Final = 10.0
 _STOPPED_BY_SOMEBODY: Final = frozenset({0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGKILL})
 """Exit codes of a process that was stopped or killed from outside; it did not fail."""
-_MOST_RESTARTS: Final = 20
+_MAX_RESTARTS: Final = 20
 """Restarts of one process until it counts as failed: the kernel kills processes too when memory is short."""
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
@@ -186,7 +186,7 @@ class Supervisor:
         code = await running.process.wait()
         if running.expected:
             return
-        if self._on_restart is not None and code in _STOPPED_BY_SOMEBODY and running.restarts < _MOST_RESTARTS:
+        if self._on_restart is not None and code in _STOPPED_BY_SOMEBODY and running.restarts < _MAX_RESTARTS:
             again = await self.start(running.name, running.command, environment=running.environment)
             again.restarts = running.restarts + 1
             if running.expected:

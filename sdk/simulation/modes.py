@@ -10,7 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.sdk.simulation.worker import TaskResult
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
-from fleetfed.shared.aggregate.robust import FEWEST
+from fleetfed.shared.aggregate.robust import MIN_INPUTS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.mechanism import add_gateway_noise
 from fleetfed.shared.secure.kdf import KEY_SIZE
@@ -22,9 +22,10 @@ def check_sites(config: RoundConfig, sites: int) -> None:
     """Raise `ConfigError` if the settings do not fit this number of sites."""
     if isinstance(config.privacy, GatewayNoise) and sites > config.privacy.sums:
         raise ConfigError(f"privacy.sums is {config.privacy.sums}, but {sites} sites add noise. Raise privacy.sums")
-    if config.aggregation.robust is not Robust.NONE and not config.aggregation.gateways_read_updates and sites < FEWEST:
+    compares_sites = config.aggregation.robust is not Robust.NONE and not config.aggregation.gateways_read_updates
+    if compares_sites and sites < MIN_INPUTS:
         raise ConfigError(
-            f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
+            f"`robust` compares the sums of sites in secure mode: expected at least {MIN_INPUTS} sites, found {sites}. "
             "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"
         )
 

@@ -45,7 +45,7 @@ from fleetfed.shared.wire.selection import is_selected, site_fraction
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
 _DRAWS = 100
-_MOST_WARNINGS = 3
+_MAX_WARNINGS = 3
 
 Pace = Callable[[str, int], float | None]
 """Returns the seconds that a batch takes a device in a round; None if the device is away."""
@@ -168,7 +168,7 @@ class SimulatedRounds:
     def _warn(self, results: Sequence[TaskResult]) -> None:
         """Pass on notes about the data, once each for the first few devices. The others tend to repeat them."""
         for device, note in sorted(item for each in results for item in each.notes.items()):
-            if device not in self._warned and len(self._warned) < _MOST_WARNINGS:
+            if device not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(device)
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 

@@ -48,7 +48,7 @@ from fleetfed.shared.wire.messages import Robust
 from fleetfed.shared.wire.metric import BASELINE_WARNINGS, Best, Score
 
 _TASKS_PER_WORKER: Final = 4
-_MOST_ABORTS: Final = 10
+_MAX_ABORTS: Final = 10
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
 """The plan of each round, with its devices; None for those that the plan selects."""
 
@@ -429,7 +429,7 @@ def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[
                 or best.is_final(config.early_stopping)
             ):
                 return
-            if aborts == _MOST_ABORTS:
+            if aborts == _MAX_ABORTS:
                 warnings.warn(f"the run stopped after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)
                 return
     except PrivacyBudgetError as error:

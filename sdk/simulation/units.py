@@ -13,7 +13,7 @@ from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.wire.analytics import MAX_CHANNELS
 
 _SAMPLED: Final = 64
-_FEWEST_DEVICES: Final = 4
+_MIN_DEVICES: Final = 4
 _DIFFERENT: Final = 2.5
 _SIMILAR: Final = 1.5
 """A device stands out if it differs from the median by the first factor, and no other by the second."""
@@ -33,7 +33,7 @@ def magnitudes(card: ModelCard, data: Dataset) -> tuple[float, ...]:
 def unit_notes(by_device: Mapping[str, tuple[float, ...]]) -> dict[str, str]:
     """Return a note for each device whose `magnitudes` stand out in a feature on which all others agree."""
     names = [name for name, each in by_device.items() if each]
-    if len(names) < _FEWEST_DEVICES:
+    if len(names) < _MIN_DEVICES:
         return {}
     notes = {}
     for feature, sizes in enumerate(np.array([by_device[name] for name in names]).T):

@@ -14,13 +14,13 @@ import numpy as np
 
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.counts import MOST_LOG_LOSS, Counts
+from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts
 from fleetfed.shared.wire.analytics import CountQuery
 
 _UNIT: Final = 1 << 16
 _WORD_CAP: Final = (1 << 46) - 1
 _TARGETS: Final = 1
-_MOST_TARGETS: Final = 4
+_MAX_TARGETS: Final = 4
 """The limit on one device's targets in a plain round, as a multiple of the median at its site."""
 
 
@@ -52,14 +52,14 @@ def decode_counts(query: CountQuery | None, words: Sequence[int], *, count: int)
     most = max(each.sum(axis=(1, 2)).max(initial=0) for each in (tables, counts.histograms))
     if not (devices <= count and most <= targets <= devices * _WORD_CAP):
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "the counts of predictions contradict their total")
-    if counts.values[1] > targets * (MOST_LOG_LOSS + 1):
+    if counts.values[1] > targets * (MAX_LOG_LOSS + 1):
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "the cross-entropy of the targets is too large")
     return counts if devices else None
 
 
 def level_counts(each: Sequence[Words]) -> Words:
     """Add the words of a site's devices, but scale down those that claim far more targets than the others."""
-    most = _MOST_TARGETS * statistics.median_low([int(words[_TARGETS]) for words in each if words[_TARGETS]] or [0])
+    most = _MAX_TARGETS * statistics.median_low([int(words[_TARGETS]) for words in each if words[_TARGETS]] or [0])
     total = np.zeros_like(each[0])
     for words in each:
         devices, targets, *rest = words.tolist()

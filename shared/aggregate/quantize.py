@@ -27,9 +27,9 @@ _CHUNK: Final = 1 << 15
 HARMLESS_FILL: Final = 0.25
 """An update shorter than this part of the grid's longest one is never an outlier."""
 
-_LEAST_RMS: Final = 1 / 8
-_LEAST_CLIP: Final = float(np.float32(1e-30))
-_MOST_CLIP: Final = float(np.float32(1e30))
+_MIN_RMS: Final = 1 / 8
+_MIN_CLIP: Final = float(np.float32(1e-30))
+_MAX_CLIP: Final = float(np.float32(1e30))
 """The plan's bounds on a clip; between them no scale overflows float32."""
 
 Floats = NDArray[np.floating[Any]]
@@ -66,8 +66,8 @@ class Grid:
         if self.weight_cap < 1:
             raise ValueError(f"weight_cap must be at least 1, not {self.weight_cap}")
         clips = tuple(float(np.float32(clip)) for clip in self.clips)
-        if not all(_LEAST_CLIP <= clip <= _MOST_CLIP for clip in clips):
-            raise ValueError(f"clipping thresholds must be between {_LEAST_CLIP} and {_MOST_CLIP}")
+        if not all(_MIN_CLIP <= clip <= _MAX_CLIP for clip in clips):
+            raise ValueError(f"clipping thresholds must be between {_MIN_CLIP} and {_MAX_CLIP}")
         object.__setattr__(self, "clips", clips)
 
     @property
@@ -156,7 +156,7 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
             values[at:to] = x
         clipped.append(beyond)
         # In grid steps. The floor keeps a tensor that did not move from dragging the fleet's mean to nothing.
-        rms = max(math.sqrt(square / (stop - start)), _LEAST_RMS)
+        rms = max(math.sqrt(square / (stop - start)), _MIN_RMS)
         log2_rms.append(math.log2(rms) - math.log2(scale))
     return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms))
 

@@ -25,7 +25,7 @@ from fleetfed.shared.wire.messages import Robust
 Matrix = NDArray[np.signedinteger[Any]]
 Vector = NDArray[np.float64]
 
-FEWEST: Final = 3
+MIN_INPUTS: Final = 3
 """Fewest inputs to which a rule applies. Of two that disagree, either may be the honest one."""
 OUTLYING_UPDATE: Final = 5.0
 """The multiple of its site's median norm above which an update is an outlier."""

@@ -50,7 +50,7 @@ _PER_FEATURE: Final = 8
 _SAMPLED: Final = 1 << 16
 _RARE: Final = 0.01
 _ERROR_CODES: Final = 3
-_FEWEST_FOR_SPREAD: Final = 20
+_MIN_FOR_SPREAD: Final = 20
 _SPREADS: Final = 5
 _MAGNITUDES: Final = 100
 
@@ -167,7 +167,7 @@ def plausible_range(values: NDArray[Any]) -> tuple[float, float]:
     distinct = np.unique(ordered)
     codes = min(_ERROR_CODES, len(distinct) - 1)
     low, high = float(min(ordered[rare], distinct[codes])), float(max(ordered[-1 - rare], distinct[-1 - codes]))
-    if low < high and ordered.size >= _FEWEST_FOR_SPREAD:
+    if low < high and ordered.size >= _MIN_FOR_SPREAD:
         margin = _SPREADS * (high - low)
     else:
         margin = _MAGNITUDES * max(abs(low), abs(high), 1.0)

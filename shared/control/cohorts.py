@@ -8,7 +8,7 @@ from typing import Final
 
 from fleetfed.shared.wire.messages import ShortSite
 
-_FEWEST: Final = 2
+_MIN_MASKED: Final = 2
 """Fewest devices in a masked sum under any settings: the sum of one device would be its update."""
 _POLICY: Final = " for one run, if the policy allows it (`fleetfed keys policy set`)"
 
@@ -44,7 +44,7 @@ def remedy(site: ShortSite) -> str:
         found.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
     if site.devices >= site.needed:
         found.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY}")
-    elif site.devices >= _FEWEST:
+    elif site.devices >= _MIN_MASKED:
         found.append(f"`fleetfed round start --minimum-cohort {site.devices}` lowers the minimum{_POLICY}")
     if not site.reasons and not site.quarantined:
         found.append("let its devices share a gateway with others, so that they form a cohort")

@@ -21,9 +21,9 @@ from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MOST_CLASSES
+from fleetfed.shared.model.boxes import MAX_CLASSES
 
-_MOST_LINES: Final = 10_000
+_MAX_LINES: Final = 10_000
 """Far more than a picture may have, so a longer file is rejected anyway."""
 
 
@@ -79,7 +79,7 @@ class _Labels:
         path = self._directory / file
         found = []
         with text_of(path) as text:
-            for number, line in itertools.islice(read_lines(text), _MOST_LINES):
+            for number, line in itertools.islice(read_lines(text), _MAX_LINES):
                 try:
                     found.append(self._parse(line, self._names[file.parent]))
                 except ValueError as error:
@@ -101,7 +101,7 @@ class _Labels:
                 remedy = "Correct or remove the line"
             raise ValueError(f"expected 5 numbers ({rows.FORM}), found {line.strip()[:60]!r}. {remedy}")
         objects = self._targets.objects
-        rows.check_row(row, objects.classes if objects and not names else MOST_CLASSES)
+        rows.check_row(row, objects.classes if objects and not names else MAX_CLASSES)
         return [self._model_class(int(row[0]), names), *row[1:]]
 
     def _model_class(self, number: int, names: Names | None) -> int:

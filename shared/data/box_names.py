@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from fleetfed.shared.data.files import text_of
 from fleetfed.shared.errors import ConfigError
 
-_MOST_CHARACTERS: Final = 1 << 18
+_MAX_CHARACTERS: Final = 1 << 18
 _LONGEST_ITEM: Final = 300
 _YAML: Final = (".yaml", ".yml")
 _QUOTED: Final = r"""'(?:[^']|'')*'|"(?:[^"\\]|\\.)*\""""
@@ -55,10 +55,10 @@ def read_names(paths: Iterable[Path]) -> Names | None:
 
 def _read(path: Path) -> dict[int, str]:
     with text_of(path) as file:
-        text = file.read(_MOST_CHARACTERS + 1)
+        text = file.read(_MAX_CHARACTERS + 1)
     try:
-        if len(text) > _MOST_CHARACTERS:
-            raise ValueError(f"the file has more than {_MOST_CHARACTERS:,} characters")
+        if len(text) > _MAX_CHARACTERS:
+            raise ValueError(f"the file has more than {_MAX_CHARACTERS:,} characters")
         if path.suffix == ".json":
             return {int(each["id"]): each["name"].strip() for each in json.loads(text).get("categories", ())}
         if path.suffix in _YAML:

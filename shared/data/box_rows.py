@@ -11,15 +11,15 @@ import numpy as np
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError
-from fleetfed.shared.model.boxes import MOST_BOXES, MOST_CLASSES, Objects
+from fleetfed.shared.model.boxes import MAX_BOXES, MAX_CLASSES, Objects
 
 FORM: Final = "class, center x, center y, width, height"
-_MOST_OUTSIDE: Final = 0.1
+_MAX_OUTSIDE: Final = 0.1
 """The share of the picture by which a box may cross its edge. More is a sign of another format, such as corners."""
 _ROUNDING: Final = 1e-3
 
 
-def check_row(row: Sequence[float], classes: int = MOST_CLASSES) -> None:
+def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
     """Raise `ValueError`, with the remedy, unless these five numbers are a class and a box."""
     label, x, y, width, height = row
     if not 0 <= label < classes or label % 1:
@@ -30,15 +30,15 @@ def check_row(row: Sequence[float], classes: int = MOST_CLASSES) -> None:
     if not (width > 0 and height > 0):
         raise ValueError(f"{box} needs a width and a height above 0. Correct or remove the box")
     reach = max(abs(x - 0.5) + width / 2, abs(y - 0.5) + height / 2)
-    if not (0 <= x <= 1 and 0 <= y <= 1 and reach <= 0.5 + _MOST_OUTSIDE):
+    if not (0 <= x <= 1 and 0 <= y <= 1 and reach <= 0.5 + _MAX_OUTSIDE):
         raise ValueError(f"{box} is not within the picture. Give its center and size, not its corners")
 
 
 def as_target(rows: Sequence[Sequence[float]]) -> Array:
     """Pad the rows of one picture. Raise `ValueError` for too many, since an omitted object would teach background."""
-    if len(rows) > MOST_BOXES:
-        raise ValueError(f"expected at most {MOST_BOXES} boxes, found {len(rows)}. Cut the picture into smaller ones")
-    target = np.zeros((MOST_BOXES, 5), np.float32)
+    if len(rows) > MAX_BOXES:
+        raise ValueError(f"expected at most {MAX_BOXES} boxes, found {len(rows)}. Cut the picture into smaller ones")
+    target = np.zeros((MAX_BOXES, 5), np.float32)
     target[: len(rows)] = np.reshape(rows, (-1, 5))
     return target
 
@@ -52,7 +52,7 @@ def is_ragged(y: Any, pictures: int) -> bool:
 
 
 def stack(y: Any, where: str) -> Array:
-    """Return the rows of each picture as one padded array, with at least `MOST_BOXES` rows for each.
+    """Return the rows of each picture as one padded array, with at least `MAX_BOXES` rows for each.
 
     Raises:
         DataError: they are not rows of five numbers.
@@ -66,7 +66,7 @@ def stack(y: Any, where: str) -> Array:
     for at, rows in enumerate(pictures):
         if rows.shape != (0,) and rows.shape[1:] != (5,):
             raise DataError(DataProblem.UNFIT, f"{expected}, but example {at + 1} has shape {rows.shape}. {remedy}")
-    whole = np.zeros((len(pictures), max([MOST_BOXES, *map(len, pictures)]), 5), np.float32)
+    whole = np.zeros((len(pictures), max([MAX_BOXES, *map(len, pictures)]), 5), np.float32)
     for target, rows in zip(whole, pictures, strict=True):
         target[: len(rows)] = rows.reshape(-1, 5)
     return whole
@@ -79,7 +79,7 @@ def fit(y: Array, objects: Objects, where: str) -> tuple[Array, list[str]]:
         DataError: the shape is wrong. It is an `ExamplesError` if single pictures have unusable boxes.
     """
     padded = stack(y, where)
-    targets = padded[:, :MOST_BOXES]
+    targets = padded[:, :MAX_BOXES]
     good = np.ones(len(y), np.bool_)
     message = ""
     for at, picture in enumerate(padded):

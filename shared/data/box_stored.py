@@ -13,7 +13,7 @@ from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MOST_BOXES
+from fleetfed.shared.model.boxes import MAX_BOXES
 
 Boxes = Iterable[Iterable[Any]]
 """For each box of a picture: its class name or number, center x, center y, width and height."""
@@ -36,7 +36,7 @@ def pack_boxes(boxes: Boxes) -> dict[str, Array]:
         target = rows.as_target([row for _, row in given])
     except ValueError as error:
         raise ConfigError(f"boxes: {error}") from error
-    names = [name for name, _ in given] + [""] * (MOST_BOXES - len(given))
+    names = [name for name, _ in given] + [""] * (MAX_BOXES - len(given))
     return {"y": target, _NAMES: np.array(names)}
 
 

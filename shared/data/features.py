@@ -27,8 +27,8 @@ from fleetfed.shared.system import progress
 Batches = Callable[[Model, Dataset, Indices], tuple[Array, Array]]
 """Returns the chosen examples of a data set as a model takes them, and their targets."""
 
-_MOST_IN_MEMORY: Final = 64 << 20
-_MOST_READ: Final = 4 << 20
+_MAX_IN_MEMORY: Final = 64 << 20
+_MAX_READ: Final = 4 << 20
 """Bytes that stay in memory after they were read from the store, which takes as long as a small head's step."""
 _ENTRY_BYTES: Final = 200
 """What an entry takes in addition to its value, about."""
@@ -116,7 +116,7 @@ class FeatureCache:
         unread = [key for key in keys if key not in found]
         if unread:
             found |= self._store.get(unread)
-            if (len(self._read) + len(found)) * entry_bytes <= _MOST_READ:
+            if (len(self._read) + len(found)) * entry_bytes <= _MAX_READ:
                 self._read |= found
         return found
 
@@ -169,7 +169,7 @@ class _MemoryStore:
     def room(self) -> int:
         # All values have the same size.
         value = next(iter(self._values.values()), b"")
-        return _MOST_IN_MEMORY - len(self._values) * (len(value) + _ENTRY_BYTES)
+        return _MAX_IN_MEMORY - len(self._values) * (len(value) + _ENTRY_BYTES)
 
     def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
         self._values |= {key: value for key, _, value in entries}

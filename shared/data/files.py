@@ -47,7 +47,7 @@ _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
 }
 _FEW: Final = 10
 """Numbered columns whose order is not looked at: they may well be different sensors."""
-_MOST_KNOWN: Final = 65_536
+_MAX_KNOWN: Final = 65_536
 """Labels that are remembered as they were written; a model has no more classes."""
 _LARGEST: Final = float(np.finfo(np.float32).max)
 
@@ -587,7 +587,7 @@ class _Rows:
             cells = [row[index] for index in self._read]
             try:
                 if label not in known:
-                    if len(known) > _MOST_KNOWN:
+                    if len(known) > _MAX_KNOWN:
                         known.clear()
                     known[label] = self._targets.number(label)
                 if self._config.allow_missing:

@@ -28,7 +28,7 @@ from fleetfed.shared.system import progress
 from fleetfed.shared.system.plugins import load_function
 
 _ORIGINS: Final = ("origins", "")
-_MOST_EMPTY: Final = 1000
+_MAX_EMPTY: Final = 1000
 """Batches without examples, one after the other, after which a sensor has no more."""
 _ENDLESS: Final = 100
 """Times the memory limit after which a function is taken to never return."""
@@ -165,7 +165,7 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
                 empty = 0
                 size += batch.nbytes
                 yield batch.map(objects_as_text)
-        if config.function and (empty > _MOST_EMPTY or size > _ENDLESS * config.max_mib * MIB):
+        if config.function and (empty > _MAX_EMPTY or size > _ENDLESS * config.max_mib * MIB):
             if not size:
                 intake.judge(0)
             found = "only empty batches" if empty else f"more than {_ENDLESS} times data.max_mib"

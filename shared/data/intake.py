@@ -17,7 +17,7 @@ from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 _Form = TypeVar("_Form", bound=Hashable)
 
 MIB: Final = 1 << 20
-MOST_UNUSABLE: Final = 0.25
+MAX_UNUSABLE: Final = 0.25
 _BOOKKEEPING: Final = 32
 """Bytes for each example that the split and the order of training take at most."""
 
@@ -84,9 +84,9 @@ class Intake:
         """
         cause = self._cause
         skipped = self.unusable - self._judged - excused
-        if skipped > MOST_UNUSABLE * (usable + skipped):
+        if skipped > MAX_UNUSABLE * (usable + skipped):
             problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
-            share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MOST_UNUSABLE:.0%}"
+            share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MAX_UNUSABLE:.0%}"
             raise DataError(problem, f"{cause}. {share}")
         if final:
             self._judged = self.unusable

@@ -20,7 +20,7 @@ from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import SourcedBatch, of_records
-from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
+from fleetfed.shared.data.intake import MAX_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
@@ -115,7 +115,7 @@ class _Reader:
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         self._decoder = _choose_decoder(directory, entries, intake.config, targets)
         classes = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
-        most_have_labels = len(entries) - len(classes) <= MOST_UNUSABLE * len(entries)
+        most_have_labels = len(entries) - len(classes) <= MAX_UNUSABLE * len(entries)
         self._is_labeled = labels is not None or targets.needed or (targets.card is None and most_have_labels)
         longest_label = max(map(len, classes), default=1)
         self._label_dtype = f"U{longest_label}"

@@ -23,7 +23,7 @@ _CLIPPED: Final = 0.01
 """The fraction at each end that is clipped."""
 _ABSURD: Final = 20.0
 """The standard deviations beyond which a rare value is an error of the sensor."""
-_MOST_ABSURD: Final = 0.25
+_MAX_ABSURD: Final = 0.25
 """If a larger fraction of the examples has such values, these are the machine's usual peaks."""
 _RECURRING: Final = 3
 
@@ -92,7 +92,7 @@ def find_plausible(x: Array, statistics: OwnStatistics) -> NDArray[np.bool_]:
     """Return False for each example with an absurd value, which would dominate the gradient and the threshold."""
     distance = _ABSURD * statistics.std
     is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= distance)
-    if is_plausible.mean() < 1 - _MOST_ABSURD:
+    if is_plausible.mean() < 1 - _MAX_ABSURD:
         is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= _ABSURD * distance)
     return is_plausible
 
@@ -105,5 +105,5 @@ def find_usual(standardized: Array) -> NDArray[np.bool_]:
     """
     is_far = (np.abs(standardized) > _ABSURD).any(axis=1)
     peaks = (np.diff(is_far, axis=0, prepend=0) == 1).sum(axis=0)
-    is_error = (peaks < _RECURRING) & (is_far.mean(axis=0) <= _MOST_ABSURD)
+    is_error = (peaks < _RECURRING) & (is_far.mean(axis=0) <= _MAX_ABSURD)
     return ~np.asarray((is_far & is_error).any(axis=1))

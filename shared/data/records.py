@@ -22,7 +22,7 @@ from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
-from fleetfed.shared.data.intake import MOST_UNUSABLE, Intake, usual
+from fleetfed.shared.data.intake import MAX_UNUSABLE, Intake, usual
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import ConfigError
@@ -34,7 +34,7 @@ _PARQUET: Final = b"PAR1\x15", b"PAR1\0"
 _JSON_LINES: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{ *"')
 _PANDAS_INDEX: Final = re.compile(r"__index_level_\d+__")
 _PARQUET_ROWS: Final = 256
-_FEWEST_ROWS: Final = 8
+_MIN_ROWS: Final = 8
 """Lines in a batch, so that a bad one is in the minority."""
 
 
@@ -254,7 +254,7 @@ def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[
                 intake.skip(ConfigError(f"{path}: line {number} is not a JSON object. Write one example on each line"))
             else:
                 intake.notes.append(f"line {number} is incomplete and was skipped")
-            if characters > BLOCK_VALUES and len(rows) >= _FEWEST_ROWS:
+            if characters > BLOCK_VALUES and len(rows) >= _MIN_ROWS:
                 yield _json_columns(rows, ignored)
                 rows = []
                 characters = 0
@@ -267,7 +267,7 @@ def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
     for name, count in key_counts.items():
         if name.casefold() not in ignored:
             column = _stack([row.get(name) for row in rows])
-            columns[name] = column._replace(is_stray=count <= MOST_UNUSABLE * len(rows))
+            columns[name] = column._replace(is_stray=count <= MAX_UNUSABLE * len(rows))
     return columns
 
 

@@ -22,7 +22,7 @@ from fleetfed.shared.model.arrays import (
 )
 from fleetfed.shared.model.card import ModelCard, Output, Task
 
-_MOST_LABELS: Final = 65_536
+_MAX_LABELS: Final = 65_536
 """Classes that labels may have while there is no model."""
 _AMBIGUOUS: Final = -1
 UNUSED_LABELS: Final = "the labels are not used, because the model learns from its input alone"
@@ -61,7 +61,7 @@ class Targets:
         self._one_too_high = 0
 
         self.names: list[str] = []
-        self._classes = _MOST_LABELS
+        self._classes = _MAX_LABELS
         self._ignored: int | None = None
         if self._output is not None:
             self.names = list(self._output.class_names)
@@ -116,7 +116,7 @@ class Targets:
     def named(self, text: str, count: int = 1) -> int:
         """Like `number`, for a label that is a name even if it looks like a number."""
         number = self._numbers.get(text.casefold())
-        if number is None and text and self.card is None and len(self.names) < _MOST_LABELS:
+        if number is None and text and self.card is None and len(self.names) < _MAX_LABELS:
             number = len(self.names)
             self._numbers[text.casefold()] = number
             self.names.append(text)
@@ -207,7 +207,7 @@ class Targets:
         if self.card:
             are_classes = self.of_classes
         else:
-            are_classes = y.size > 0 and _are_below(y, _MOST_LABELS)
+            are_classes = y.size > 0 and _are_below(y, _MAX_LABELS)
         return np.dtype(np.int32 if are_classes else np.float32)
 
     def _as_classes(self, y: Array, where: str) -> Array:
@@ -306,7 +306,7 @@ def _numbers_by_name(names: list[str]) -> dict[str, int]:
 
 def _packed(numbers: Array) -> Array:
     """Return numbers as int32 if they may be class indices, else as float32."""
-    return numbers.astype(np.int32 if _are_below(numbers, _MOST_LABELS) else np.float32, copy=False)
+    return numbers.astype(np.int32 if _are_below(numbers, _MAX_LABELS) else np.float32, copy=False)
 
 
 def _are_below(numbers: Array, limit: int, ignored: int | None = None) -> bool:

@@ -25,7 +25,7 @@ from fleetfed.shared.system import progress
 
 MAX_LINE: Final = 16 << 20
 """Characters of the longest line, so that a file without line breaks cannot fill the memory."""
-_MOST_LINES: Final = 100
+_MAX_LINES: Final = 100
 """Lines of one row. A quotation mark that stays open for longer belongs to a torn line."""
 _SEPARATORS: Final = ",;\t|"
 _CELL_ERROR: Final = re.compile(r"#(N/?A|NV|[A-Z0/]+[!?])")
@@ -178,7 +178,7 @@ class TextTable:
         cells: list[str]
 
         def feed() -> Iterator[str]:
-            while len(taken) < _MOST_LINES:
+            while len(taken) < _MAX_LINES:
                 line = again.popleft() if again else next(lines, None)
                 if line is None:
                     return

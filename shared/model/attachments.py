@@ -11,8 +11,8 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 
-MOST_EXAMPLES: Final = 256
-MOST_EXAMPLE_BYTES: Final = 16 * limits.MIB
+MAX_EXAMPLES: Final = 256
+MAX_EXAMPLE_BYTES: Final = 16 * limits.MIB
 ORIGINAL_LOGITS: Final = "original_logits"
 IS_REHEARSED: Final = "is_rehearsed"
 """Two further inputs of a training step with rehearsal. Where the second is 1, the first replaces the target."""
@@ -96,5 +96,5 @@ class Rehearsal:
     x: Span
     y: Span
     dtype: Annotated[str, Length(1, 16)]
-    training: Annotated[int, Range(1, MOST_EXAMPLES)]
-    held_out: Annotated[int, Range(1, MOST_EXAMPLES)]
+    training: Annotated[int, Range(1, MAX_EXAMPLES)]
+    held_out: Annotated[int, Range(1, MAX_EXAMPLES)]

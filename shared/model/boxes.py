@@ -3,7 +3,7 @@
 A *box* is its center x, its center y, its width and its height, as shares of the picture from 0 to 1.
 
 - The output has the shape (candidates, 4 + classes): a box, and the probability of each class.
-- A target has the shape (`MOST_BOXES`, 5): a class and a box, as in a YOLO label file. Rows of zeros pad it.
+- A target has the shape (`MAX_BOXES`, 5): a class and a box, as in a YOLO label file. Rows of zeros pad it.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
 
-MOST_BOXES: Final = 64
+MAX_BOXES: Final = 64
 """The labeled boxes of one picture."""
-MOST_CLASSES: Final = 4096
-MOST_DETECTIONS: Final = 300
+MAX_CLASSES: Final = 4096
+MAX_DETECTIONS: Final = 300
 SHOWN_SCORE: Final = 0.4
 """The score from which a detection counts, wherever one threshold is needed."""
 
@@ -29,16 +29,16 @@ class Objects:
         classes: their number, without a class for the background.
         names: one per class, or none at all.
         trained: the classes that learn, in order. The fleet labels all their objects.
-        most_detections, least_score: the limits on a picture's detections.
+        most_detections, min_score: the limits on a picture's detections.
         most_overlap: the intersection over union above which a better detection suppresses another.
         suppresses_across_classes: whether it also suppresses those of other classes.
     """
 
-    classes: Annotated[int, Range(1, MOST_CLASSES)]
-    names: Annotated[tuple[Annotated[str, Length(0, 100)], ...], Length(0, MOST_CLASSES)] = ()
-    trained: Annotated[tuple[Annotated[int, Range(0, MOST_CLASSES - 1)], ...], Length(1, MOST_CLASSES)]
-    most_detections: Annotated[int, Range(1, MOST_DETECTIONS)] = 100
-    least_score: Annotated[float, Range(0.0, 1.0)] = 0.001
+    classes: Annotated[int, Range(1, MAX_CLASSES)]
+    names: Annotated[tuple[Annotated[str, Length(0, 100)], ...], Length(0, MAX_CLASSES)] = ()
+    trained: Annotated[tuple[Annotated[int, Range(0, MAX_CLASSES - 1)], ...], Length(1, MAX_CLASSES)]
+    most_detections: Annotated[int, Range(1, MAX_DETECTIONS)] = 100
+    min_score: Annotated[float, Range(0.0, 1.0)] = 0.001
     most_overlap: Annotated[float, Range(0.0, 1.0)] = 0.5
     suppresses_across_classes: bool = False
 

@@ -12,7 +12,7 @@ LIKELY_CAUSES: Final = (
     "The likely causes are a wrong pixel range (--input-range), a wrong class order (--label-file), or an application "
     "that crops, uses BGR or computes features (data.processing)"
 )
-_LEAST_MARGIN: Final = 0.03
+_MIN_MARGIN: Final = 0.03
 """With many classes, a few lucky answers are already several times the chance."""
 
 
@@ -27,5 +27,5 @@ def has_trained_head(file: bytes, card: ModelCard) -> bool:
 
 def is_near_chance(accuracy: float, chance: float) -> bool:
     """Return whether an accuracy is hardly above that of guessing: below 60 % for two classes, and 20 % for ten."""
-    margin = min(max(chance, _LEAST_MARGIN), (1 - chance) / 5)
+    margin = min(max(chance, _MIN_MARGIN), (1 - chance) / 5)
     return accuracy < chance + margin

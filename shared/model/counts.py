@@ -32,11 +32,11 @@ Numbers = NDArray[np.float64]
 
 _EPSILON: Final = 1e-7
 """The distance that probabilities keep from 0 and 1, as in Keras's losses."""
-MOST_LOG_LOSS: Final = -math.log(_EPSILON)
+MAX_LOG_LOSS: Final = -math.log(_EPSILON)
 """The largest cross-entropy of one target, and the largest logit."""
 _ALL_BINS: Final = 512
 """The bins that the curves of a model share. They take 8 KB of a masked update."""
-_FEWEST_BINS: Final = 48
+_MIN_BINS: Final = 48
 _LINEAR: Final = 0.3
 """The distance from a guess, as a logit, up to which bins are about equally wide."""
 
@@ -115,7 +115,7 @@ def count_query(card: ModelCard, metrics: Collection[Metric], *, bins: int = 0) 
         return None
     multi_label = card.task is Task.MULTI_LABEL
     curves = 1 if card.classes == 2 and not multi_label else card.classes
-    bins = bins or min(max(_ALL_BINS // curves, _FEWEST_BINS), MAX_SCORE_BINS)
+    bins = bins or min(max(_ALL_BINS // curves, _MIN_BINS), MAX_SCORE_BINS)
     return CountQuery(
         classes=card.classes if wanted - {Metric.PERPLEXITY} else 0,
         multi_label=multi_label,
@@ -181,7 +181,7 @@ def _bins(probabilities: Numbers, query: CountQuery) -> NDArray[np.intp]:
     hyperbolic sine of the logit, so they are narrow around a guess and still tell 0.999 from 0.9999.
     """
     odds = probabilities / (1 - probabilities) * (1 if query.multi_label else query.classes - 1)
-    place: Numbers = np.arcsinh(np.log(odds) / _LINEAR) / math.asinh(MOST_LOG_LOSS / _LINEAR)
+    place: Numbers = np.arcsinh(np.log(odds) / _LINEAR) / math.asinh(MAX_LOG_LOSS / _LINEAR)
     return ((place + 1) / 2 * query.bins).astype(np.intp).clip(0, query.bins - 1)
 
 

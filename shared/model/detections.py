@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MOST_BOXES, SHOWN_SCORE, Objects
+from fleetfed.shared.model.boxes import MAX_BOXES, SHOWN_SCORE, Objects
 
 DETECTION: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
 SAME_OBJECT: Final = 0.5
@@ -51,7 +51,7 @@ def labeled(target: Array) -> Array:
     return np.asarray(target[target[:, 3] > 0])
 
 
-def detect(candidates: Array, objects: Objects, least_score: float = 0.0) -> Array:
+def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array:
     """Return one picture's detections after non-maximum suppression, as an array of `DETECTION`, the best first.
 
     A candidate counts only for its likeliest class.
@@ -60,7 +60,7 @@ def detect(candidates: Array, objects: Objects, least_score: float = 0.0) -> Arr
     found["box"] = candidates[:, :4]
     found["label"] = candidates[:, 4:].argmax(axis=1)
     found["score"] = candidates[:, 4:].max(axis=1)
-    found = found[found["score"] >= max(least_score, objects.least_score)]
+    found = found[found["score"] >= max(min_score, objects.min_score)]
     found = found[np.argsort(-found["score"], kind="stable")]
     kept: list[Array] = []
     while len(found) and len(kept) < objects.most_detections:
@@ -75,8 +75,8 @@ def detect(candidates: Array, objects: Objects, least_score: float = 0.0) -> Arr
 
 def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
     """Return one picture's detections from `SHOWN_SCORE` on, as if they were its labels."""
-    found = detect(candidates, objects, SHOWN_SCORE)[:MOST_BOXES]
-    target = np.zeros((MOST_BOXES, 5), np.float32)
+    found = detect(candidates, objects, SHOWN_SCORE)[:MAX_BOXES]
+    target = np.zeros((MAX_BOXES, 5), np.float32)
     target[: len(found)] = np.column_stack([found["label"], found["box"]])
     return target
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fleetfed.shared.model.counts import MOST_LOG_LOSS, Counts, Numbers
+from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts, Numbers
 from fleetfed.shared.wire.metric import Metric
 
 
@@ -47,7 +47,7 @@ def measure(counts: Counts) -> Measurement:
     query, (targets, log_loss) = counts.query, counts.values[:2]
     found = _measure_classes(counts) if query.classes else Measurement()
     if query.log_loss and targets > 0:
-        found.values[Metric.PERPLEXITY.value] = math.exp(min(max(log_loss / targets, 0.0), MOST_LOG_LOSS))
+        found.values[Metric.PERPLEXITY.value] = math.exp(min(max(log_loss / targets, 0.0), MAX_LOG_LOSS))
     total, terms = (counts.cells.sum(), query.cells) if query.classes else (targets, 1)
     noise = counts.noise * math.sqrt(terms)
     return replace(found, devices=counts.devices, noise=float(noise and noise / max(total, noise)))

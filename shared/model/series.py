@@ -13,8 +13,8 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 
-MOST_CHANNELS: Final = 64
-MOST_ROWS: Final = 4096
+MAX_CHANNELS: Final = 64
+MAX_ROWS: Final = 4096
 """The limit on a window, on a horizon and on a gap, in periods."""
 ANOMALY_MARGIN: Final = 1.4
 """The default of ``release.anomaly_margin``."""
@@ -57,8 +57,8 @@ class Series:
     """
 
     period: Period
-    horizon: Annotated[int, Range(0, MOST_ROWS)] = 0
-    channels: Annotated[tuple[Channel, ...], Length(1, MOST_CHANNELS)]
+    horizon: Annotated[int, Range(0, MAX_ROWS)] = 0
+    channels: Annotated[tuple[Channel, ...], Length(1, MAX_CHANNELS)]
     earlier_days: bool = field(default=False, metadata=codec.MUST_UNDERSTAND)
 
     @property
@@ -88,8 +88,8 @@ class Series:
                 return f"channel {channel.name!r} needs a name of letters, digits, _ and -, and a printable unit"
             if not low < high:
                 return f"the range of channel {channel.name} must rise, but is {low:g} to {high:g}"
-            if not self.period <= channel.max_gap <= MOST_ROWS * self.period:
-                limits = f"{self.period:g} to {MOST_ROWS * self.period:g} seconds"
+            if not self.period <= channel.max_gap <= MAX_ROWS * self.period:
+                limits = f"{self.period:g} to {MAX_ROWS * self.period:g} seconds"
                 return f"max_gap of channel {channel.name} must be {limits}, but is {channel.max_gap:g}"
         return ""
 

@@ -3,7 +3,7 @@
 The bound is a root mean square over all values. The moving statistics of normalization layers count as unmoved, because
 the data alone decide their size. The bound holds for every step of a chain of patches, and for the total distance from
 the held version: over n versions at most n times the bound, which is the triangle inequality. Versions count as steps
-up to `MOST_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must not permit an arbitrary
+up to `MAX_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must not permit an arbitrary
 model.
 
 A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
@@ -24,7 +24,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.table import WeightTable
 from fleetfed.shared.trust.policy import Policy
 
-MOST_STEPS: Final = 256
+MAX_STEPS: Final = 256
 """Steps that a difference of version numbers counts for at most: a device that slept through more has drifted less."""
 _SLACK: Final = 1 + 1e-9
 """Sums of squares differ in the last digits from one machine's linear algebra to the next."""
@@ -47,8 +47,8 @@ class StepBound:
     models: frozenset[bytes] = frozenset()
 
     def versions_for(self, moved: float) -> int:
-        """Return the fewest version numbers, up to `MOST_STEPS`, that a step of this root mean square must span."""
-        return next((n for n in range(1, MOST_STEPS) if not self.largest or moved <= self.largest * n), MOST_STEPS)
+        """Return the fewest version numbers, up to `MAX_STEPS`, that a step of this root mean square must span."""
+        return next((n for n in range(1, MAX_STEPS) if not self.largest or moved <= self.largest * n), MAX_STEPS)
 
     def check(self, moved: float, *, versions: int, what: str) -> None:
         """Reject a step that is too large.
@@ -63,7 +63,7 @@ class StepBound:
         """
         if not self.largest:
             return
-        steps = min(max(versions, 1), MOST_STEPS)
+        steps = min(max(versions, 1), MAX_STEPS)
         # The negation also rejects NaN.
         if not moved <= self.largest * steps * _SLACK:
             raise RemoteProtocolError(

@@ -25,7 +25,7 @@ _BUFFER_DATA: Final = 0
 _BUFFER_OFFSET: Final = 1
 _BUFFER_SIZE: Final = 2
 _WEIGHT_TYPES: Final = {0: "<f4", 1: "<f2", 2: "<i4", 3: "u1", 4: "<i8", 7: "<i2", 9: "i1"}
-_MOST_AXES: Final = 8
+_MAX_AXES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ def read_weight(file: bytearray, number: int) -> Stored:
     content = _content(model.entry(_MODEL_BUFFERS, tensor.integer(_TENSOR_BUFFER, "<u4")))
     dtype = _WEIGHT_TYPES.get(tensor.integer(_TENSOR_TYPE, "i1"))
     shape = tensor.vector(_TENSOR_SHAPE, "<i4")
-    if dtype is None or not content.size or len(shape) > _MOST_AXES:
+    if dtype is None or not content.size or len(shape) > _MAX_AXES:
         raise ValueError(f"tensor {number} is not a weight")
     raw = content.view(dtype).reshape(shape.tolist())
     grid = None

@@ -32,7 +32,7 @@ NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
 """The roles of a batch normalization's weights."""
 EPSILON: Final = 1e-3
 """Of batch normalization, as in Keras."""
-_MOST_GROWTH: Final = 256.0
+_MAX_GROWTH: Final = 256.0
 """Of a kernel's largest scale. The activations keep theirs, and runtimes reject a file whose scales differ too much."""
 
 Floats = NDArray[np.float32]
@@ -206,7 +206,7 @@ def _store_layer(layer: OriginLayer, tensors: Mapping[str, Stored], values: Mapp
         raise too_large
     grid = tensors[KERNEL].grid if KERNEL in values else None
     if grid is not None and not layer.keeps_scales:
-        limit = _MOST_GROWTH * float(grid.scale.max())
+        limit = _MAX_GROWTH * float(grid.scale.max())
         _widen_scales(tensors[KERNEL], tensors.get(BIAS), values)
         if not grid.scale.max() <= limit:
             raise too_large

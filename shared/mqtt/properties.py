@@ -9,7 +9,7 @@ CORRELATION_DATA: Final = 0x09
 # The properties of PUBLISH (MQTT 5 §3.3.2.3): the bytes of a number, or the count of values that follow their length.
 _NUMBERS: Final = {0x01: 1, 0x02: 4, 0x23: 2}
 _STRINGS: Final = {0x03: 1, RESPONSE_TOPIC: 1, CORRELATION_DATA: 1, 0x26: 2}
-_MOST: Final = 64
+_MAX_PROPERTIES: Final = 64
 
 
 def request_properties(data: bytes) -> dict[int, bytes]:
@@ -21,7 +21,7 @@ def request_properties(data: bytes) -> dict[int, bytes]:
     {9: b'id'}
     """
     found, at = {}, 0
-    for _ in range(_MOST):
+    for _ in range(_MAX_PROPERTIES):
         name = data[at] if at < len(data) else 0
         if name not in _NUMBERS and name not in _STRINGS:
             break

@@ -24,7 +24,7 @@ ATTEMPTS: Final = 5
 LONGEST_PAUSE: Final = 8.0
 """Most seconds between two attempts that are rejected for a rate or a count."""
 _LONGEST_PAUSE_TOO_LARGE: Final = 60.0
-_MOST_PAUSING: Final = 32
+_MAX_PAUSING: Final = 32
 """Requests that wait for another attempt at a time. A broker may also reject a message because its receiver's queue is
 full, and the messages to one stalled member must not fill their sender's window."""
 _REPEAT: Final = 60.0
@@ -165,7 +165,7 @@ class QuotaRejections:
                 return
             except BrokerRejectedError as error:
                 again = self.rejected(error.code, error) and not isinstance(error, MessageTooLargeError)
-                if not again or rejections >= attempts or self._pausing >= _MOST_PAUSING:
+                if not again or rejections >= attempts or self._pausing >= _MAX_PAUSING:
                     raise
                 self._pausing += 1
                 try:

@@ -20,7 +20,7 @@ STABLE: Final = 10.0
 _DOUBLINGS: Final = 16
 """Doublings that reach every cap. An exponent that kept growing would overflow after a month offline."""
 _YIELD: Final = 10.0
-_YIELD_MOST: Final = 900.0
+_MAX_YIELD: Final = 900.0
 """Seconds to leave the connection to another program with the same identity: the first time, and at most."""
 _PEACE: Final = 3600.0
 """Seconds that a connection must last until such a fight is over."""
@@ -54,7 +54,7 @@ class Backoff:
         """Return the seconds to wait before the next attempt; ``most`` lowers the bound for this one."""
         if self._yields:
             self._yields = False
-            longest = min(_YIELD_MOST, _YIELD * 2.0 ** min(self._taken_over - 1, 16))
+            longest = min(_MAX_YIELD, _YIELD * 2.0 ** min(self._taken_over - 1, 16))
             return self._rng.uniform(longest / 2, longest)
         delay = self._rng.uniform(0.0, min(self.bound, most))
         self._attempt += 1

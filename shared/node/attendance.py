@@ -20,7 +20,7 @@ from typing import Final
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import DeviceCount, MissingAnswer
 
-_MOST_MISSED: Final = 7
+_MAX_MISSED: Final = 7
 """Misses that count: a member that missed this many is awaited in every 64th round."""
 _STEADY: Final = 5
 """Answers in a row after which a member's absence is forgotten."""
@@ -112,7 +112,7 @@ class Attendance:
             del self._absences[next(iter(self._absences))]
         absence = self._absences.setdefault(member, _Absence())
         if not excused:
-            absence.missed = min(absence.missed + 1, _MOST_MISSED)
+            absence.missed = min(absence.missed + 1, _MAX_MISSED)
             absence.rest = 2 ** (absence.missed - 1) - 1
 
 

@@ -16,7 +16,7 @@ BURST: Final = 200
 _ANSWER_SECONDS: Final = 10.0
 _QUIET: Final = 10_000
 """Milliseconds without a rejected presence until the last one is taken after all."""
-_MOST_REJECTED: Final = 1000
+_MAX_REJECTED: Final = 1000
 """Members whose rejected presence is kept."""
 _LARGEST: Final = 4096
 """Bytes of a presence that is kept; an honest one has some hundred."""
@@ -43,7 +43,7 @@ class MemberLimits:
             self.spend(topic, 1, now)
         except RemoteProtocolError:
             # A presence is sent once and holds until the next one. Without it, the member would stay unknown.
-            if topic.verb is Verb.STATE and len(payload) <= _LARGEST and len(self._rejected) < _MOST_REJECTED:
+            if topic.verb is Verb.STATE and len(payload) <= _LARGEST and len(self._rejected) < _MAX_REJECTED:
                 self._rejected[topic] = payload, now
             raise
 

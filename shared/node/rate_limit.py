@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-_MOST: Final = 10_000
+_MAX_SENDERS: Final = 10_000
 """Senders that are remembered; beyond them the one that was quiet for longest is forgotten."""
 
 
@@ -30,7 +30,7 @@ class RateLimiter:
         # The sender moves to the end, so that the first one is the one that was quiet for longest.
         self._levels.pop(sender, None)
         self._levels[sender] = level, now
-        if len(self._levels) > _MOST:
+        if len(self._levels) > _MAX_SENDERS:
             del self._levels[next(iter(self._levels))]
         return max(0.0, (level - self._burst) / self._rate)
 

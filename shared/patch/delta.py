@@ -46,8 +46,8 @@ from fleetfed.shared.wire.compression import compress, decompress_within
 
 _FIXED_CLIP: Final = 14.0
 """The largest difference in a patch with a fixed bit width below 16, in units of the step's rms."""
-_LEAST_VARIANCE: Final = 0.001
-_LEAST_BUDGET: Final = 40_000
+_MIN_VARIANCE: Final = 0.001
+_MIN_BUDGET: Final = 40_000
 _BITS_PER_WEIGHT: Final = 3.0
 _COARSENESS: Final = tuple(2 ** (step / 8) for step in range(57))
 """The factors by which all levels may grow to meet the budget."""
@@ -188,7 +188,7 @@ def make_patch(
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
-            lowest = (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64)
+            lowest = (_MIN_VARIANCE - 1) * _weights(base, slot).astype(np.float64)
             np.maximum(part, lowest.reshape(slot.shape), out=part)
         changes.append(_Change(wanted=part, rms=size, level=finest, kind=kind, dither=dither))
 
@@ -196,7 +196,7 @@ def make_patch(
     def encode(coarseness: float) -> bytes:
         return _encode([change.quantize(coarseness, bits=bits) for change in changes])
 
-    room = (budget or max(_LEAST_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
+    room = (budget or max(_MIN_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
     chosen = 0
     if not bits and len(encode(_COARSENESS[0])) > room:
         chosen = bisect.bisect_left(_COARSENESS[:-1], True, key=lambda each: len(encode(each)) <= room)

@@ -25,7 +25,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 _PARTITION: Final = 1 << 16
 """Values per partition, which bounds the scratch memory on a device."""
 _WIDTH: Final = 16
-_MOST_UNARY: Final = 3
+_MAX_UNARY: Final = 3
 """Bits per value of the unary part at most. With more, the next shift would be shorter."""
 
 
@@ -60,7 +60,7 @@ def decode(data: memoryview, count: int) -> tuple[NDArray[np.int16], memoryview]
     values = np.empty(count, np.int16)
     for start in range(0, count, _PARTITION):
         size, shift = min(_PARTITION, count - start), min(data[0], _WIDTH) if data else 0
-        code = np.frombuffer(data[1 : 2 + (shift + _MOST_UNARY) * size // 8], np.uint8)
+        code = np.frombuffer(data[1 : 2 + (shift + _MAX_UNARY) * size // 8], np.uint8)
         bits = np.unpackbits(code, bitorder="little").view(np.bool_)
         ends = np.flatnonzero(bits[shift * size :])[:size]
         if ends.size < size:

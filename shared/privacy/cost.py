@@ -36,7 +36,7 @@ class Parameters(Protocol):
 
 def continuous(sigma: float) -> float:
     """Return the variance of the continuous Gaussian equivalent to a discrete one of parameter ``sigma``."""
-    # Below that there is no such Gaussian, and the plan is rejected anyway (`mechanism.LEAST_SIGMA`).
+    # Below that there is no such Gaussian, and the plan is rejected anyway (`mechanism.MIN_SIGMA`).
     return max(sigma * sigma - _ROUNDING * _ROUNDING, 1e-9)
 
 

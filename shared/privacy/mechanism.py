@@ -33,7 +33,7 @@ from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
 from fleetfed.shared.wire.messages import Mode, Plan, Robust
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-LEAST_SIGMA: Final = 4.0
+MIN_SIGMA: Final = 4.0
 """In levels: below it a discrete Gaussian, or a Skellam share, is not close enough to what the accounting assumes."""
 
 
@@ -99,11 +99,11 @@ def check_privacy(plan: Plan) -> None:
             f"`honest` must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}"
         )
     least = device_sigma(privacy) or coordinator_sigma(privacy)
-    most = noise.MOST_SKELLAM if privacy.mechanism is Mechanism.DEVICES else noise.MOST_SIGMA
-    if not LEAST_SIGMA <= least <= most:
+    most = noise.MAX_SKELLAM if privacy.mechanism is Mechanism.DEVICES else noise.MAX_SIGMA
+    if not MIN_SIGMA <= least <= most:
         raise ValueError(
             f"the noise scale ({least:g} quantization levels) is outside the supported range of "
-            f"{LEAST_SIGMA:g} to {most:g}"
+            f"{MIN_SIGMA:g} to {most:g}"
         )
     check_promise(privacy, plan.train.noised_coordinates)
 

@@ -22,9 +22,9 @@ from fleetfed.shared.privacy.tables import GUIDE_BITS, ThresholdTable
 from fleetfed.shared.secure.kdf import Label, derive
 from fleetfed.shared.secure.prg import add_mask
 
-LEAST_SIGMA: Final = tables.LEAST_SIGMA
-MOST_SIGMA: Final = float(1 << 40)
-MOST_SKELLAM: Final = 4 * tables.MOST_SIGMA
+MIN_SIGMA: Final = tables.MIN_SIGMA
+MAX_SIGMA: Final = float(1 << 40)
+MAX_SKELLAM: Final = 4 * tables.MAX_SIGMA
 """Widest Skellam noise: sixteen draws, whose variances add."""
 
 _BASE: Final = 4096.0
@@ -47,11 +47,11 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
     Raises:
         ValueError: sigma is out of range.
     """
-    if not sigma <= MOST_SIGMA:
+    if not sigma <= MAX_SIGMA:
         raise ValueError(f"sigma must be at most 2**40, not {sigma}")
     total: Integers = np.zeros(count, dtype=np.int64)
     factor, draw = 1, 0
-    while sigma > tables.MOST_SIGMA:
+    while sigma > tables.MAX_SIGMA:
         _add(total, tables.discrete_gaussian(_BASE), _key(key, draw), factor)
         sigma = math.sqrt(sigma * sigma - _BASE * _BASE) / _STEP
         factor, draw = factor * _STEP, draw + 1
@@ -64,15 +64,15 @@ def skellam(count: int, sigma: float, key: bytes) -> Integers:
 
     Args:
         count: the number of samples.
-        sigma: 0.05 to `MOST_SKELLAM`.
+        sigma: 0.05 to `MAX_SKELLAM`.
         key: 32 bytes, secret, used for nothing else.
 
     Raises:
         ValueError: sigma is out of range.
     """
-    if not sigma <= MOST_SKELLAM:
-        raise ValueError(f"sigma must be at most {MOST_SKELLAM:g}, not {sigma}")
-    draws = max(1, math.ceil((sigma / tables.MOST_SIGMA) ** 2))
+    if not sigma <= MAX_SKELLAM:
+        raise ValueError(f"sigma must be at most {MAX_SKELLAM:g}, not {sigma}")
+    draws = max(1, math.ceil((sigma / tables.MAX_SIGMA) ** 2))
     table = tables.skellam(sigma / math.sqrt(draws))
     total: Integers = np.zeros(count, dtype=np.int64)
     for draw in range(draws):

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 UNIFORM_BITS: Final = 128
 GUIDE_BITS: Final = 16
-LEAST_SIGMA: Final = 0.05
-MOST_SIGMA: Final = 8192.0
+MIN_SIGMA: Final = 0.05
+MAX_SIGMA: Final = 8192.0
 """Widest distribution that gets a table: 1.2e5 thresholds, 2 MB."""
 _SCALE: Final = 256
 _TAIL: Final = 140
@@ -76,8 +76,8 @@ def _table(weights: list[int]) -> ThresholdTable:
 
 
 def _check(sigma: float) -> None:
-    if not LEAST_SIGMA <= sigma <= MOST_SIGMA:
-        raise ValueError(f"sigma must be between {LEAST_SIGMA:g} and {MOST_SIGMA:g}, not {sigma}")
+    if not MIN_SIGMA <= sigma <= MAX_SIGMA:
+        raise ValueError(f"sigma must be between {MIN_SIGMA:g} and {MAX_SIGMA:g}, not {sigma}")
 
 
 @lru_cache(maxsize=8)

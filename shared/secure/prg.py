@@ -20,7 +20,7 @@ from fleetfed.shared.secure.kdf import KEY_SIZE
 from fleetfed.shared.system import extras
 
 _NONCE: Final = b"\0\0\0\0LibsodiumDRG"
-_MOST: Final = 1 << 38
+_MAX_STREAM: Final = 1 << 38
 _CHUNK: Final = 1 << 14
 """Words at a time: input, stream and target (128 KiB each) stay in the second-level cache."""
 _BATCH: Final = 64
@@ -43,7 +43,7 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
     rest = iter(keys)
     while batch := list(itertools.islice(rest, _BATCH)):
         for key in batch:
-            if len(key) != KEY_SIZE or 8 * words.size > _MOST:
+            if len(key) != KEY_SIZE or 8 * words.size > _MAX_STREAM:
                 raise ValueError(f"cannot derive a mask of {words.size} words from a key of {len(key)} bytes")
         if _library() is None:
             for key in batch:

@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 _PARTS: Final = 3
 """Signs of life per watchdog interval: one may be late, and one may be lost."""
-_MOST_TEXT: Final = 200
+_MAX_TEXT: Final = 200
 
 
 class Notifier:
@@ -105,4 +105,4 @@ def _watchdog(environ: Mapping[str, str]) -> int:
 
 
 def _status(text: str) -> tuple[str, ...]:
-    return (f"STATUS={' '.join(text.split())[:_MOST_TEXT]}",) if text else ()
+    return (f"STATUS={' '.join(text.split())[:_MAX_TEXT]}",) if text else ()

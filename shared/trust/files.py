@@ -22,7 +22,7 @@ from fleetfed.shared.trust.verifier import Authority
 POLICY: Final = "policy.toml"
 AUTHORITIES: Final = "authorities.toml"
 
-_MOST_HASHES: Final = 1000
+_MAX_HASHES: Final = 1000
 
 T = TypeVar("T")
 Hex32 = Annotated[str, Length(64, 64)]
@@ -112,9 +112,9 @@ def _hashes(found: Any, where: str) -> tuple[bytes, ...]:
         raise ConfigError(
             f"{where}: expected hashes (64 hex digits each); add one with `fleetfed keys policy allow-model`"
         )
-    if len(found) > _MOST_HASHES:
+    if len(found) > _MAX_HASHES:
         raise ConfigError(
-            f"{where}: at most {_MOST_HASHES} hashes are allowed; remove those that no device needs anymore"
+            f"{where}: at most {_MAX_HASHES} hashes are allowed; remove those that no device needs anymore"
         )
     try:
         return tuple(bytes.fromhex(each) for each in found)

@@ -2,7 +2,7 @@
 
 A receipt confirms that a message is durable. These results report whether a model version includes it. Almost all
 accepted updates count, so only the exceptions are listed. Each tier publishes its own results: the coordinator to its
-gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MOST_LISTED` of its
+gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MAX_LISTED` of its
 devices' updates per round. Beyond that, each device asks about its own, so its traffic does not grow with its site.
 
 >>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": name(b"d" * 16)})
@@ -22,7 +22,7 @@ from fleetfed.shared.wire.fields import Count, Label, Positive
 
 KEPT_ROUNDS: Final = 8
 """Rounds whose results are published. A device that was away for longer does not learn what became of its update."""
-MOST_LISTED: Final = 8
+MAX_LISTED: Final = 8
 _NAME: Final = 8
 _REQUEST: Final = b"FFA1"
 

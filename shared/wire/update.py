@@ -26,7 +26,7 @@ SECURE: Final = 1
 
 BOX_SIZE: Final = 113
 """Bytes of one sealed key: tag, key, binding, and 48 of libsodium's."""
-_MOST_BOXES: Final = 2
+_MAX_BOXES: Final = 2
 
 
 class Usage(NamedTuple):
@@ -98,7 +98,7 @@ class UpdateExtension:
             raise RemoteProtocolError(RejectReason.MALFORMED, "the header's update extension is missing or incomplete")
         mode, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(header.extension)
         count, rest = divmod(len(header.extension) - EXTENSION_SIZE, BOX_SIZE)
-        if rest not in (0, _USAGE.size) or count > _MOST_BOXES:
+        if rest not in (0, _USAGE.size) or count > _MAX_BOXES:
             detail = f"the update extension has an invalid length ({len(header.extension)} bytes)"
             raise RemoteProtocolError(RejectReason.MALFORMED, detail)
         starts = range(EXTENSION_SIZE, len(header.extension) - rest, BOX_SIZE)

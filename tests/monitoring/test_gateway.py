@@ -96,7 +96,7 @@ async def world(
 
 
 async def test_device_telemetry_is_exported_in_gateway_metrics(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "_MOST_DEVICES", 2)
+    monkeypatch.setattr(monitoring, "_MAX_DEVICES", 2)
     told = Telemetry(
         started=1_700_000_000_000,
         sent=1000,

@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of, v
 from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE
+from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
@@ -55,7 +55,7 @@ class ReleaseCommands:
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
-        if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MOST_NOISE:
+        if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MAX_NOISE:
             found.append(
                 "held-out scores have too much DP noise to decide releases, the target or early stopping. Use more "
                 "devices in each round or a larger epsilon, or configure a [validation] set"

@@ -55,7 +55,7 @@ _THREAD_FROM_BYTES: Final = 256 * limits.KIB
 """Size of a body in bytes from which it is decoded in a thread."""
 _LONG_LIST: Final = 16 * limits.KIB
 """Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
-_MOST_LISTS: Final = 1000
+_MAX_LISTS: Final = 1000
 """Most device lists that wait. Further ones are read at once, which slows down their senders."""
 _BUDGET: Final = 4096 * limits.KIB * limits.KIB
 """Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
@@ -219,7 +219,7 @@ class CoordinatorReceiver:
 
     def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
         # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
-        if parse_header(payload).fields.raw_size < _LONG_LIST or len(self._lists) >= _MOST_LISTS:
+        if parse_header(payload).fields.raw_size < _LONG_LIST or len(self._lists) >= _MAX_LISTS:
             self._lists.pop(topic, None)
             self._read_list(topic, payload)
             return

@@ -69,9 +69,9 @@ from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire.metric import Best, Score
 
 _RETRY_FIRST: Final = 1_000
-_RETRY_MOST: Final = 60_000
+_MAX_RETRY: Final = 60_000
 """Milliseconds between rounds that fail: a fleet without eligible devices must not be asked without a pause."""
-_PAUSE_MOST: Final = 3_600_000
+_MAX_PAUSE: Final = 3_600_000
 """Most milliseconds between rounds that keep running out of time."""
 
 _SET_BACK: Final = 60_000
@@ -376,7 +376,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Schedule the next round after a pause, or after a growing delay if the last ones failed."""
         wait = round(seconds * 1000)
         if self._failures:
-            wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _RETRY_MOST))
+            wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _MAX_RETRY))
         self._not_before, self._waiting_since = now + wait, now
         return self._idle(now)
 
@@ -603,7 +603,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         config, pause = self.run.config, 0.0
         if self.round.exchanges and now - self.round.opened >= 1000 * config.deadline:
             # Devices may have trained in vain, so the pause grows with the length of the rounds.
-            pause = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _PAUSE_MOST / 1000)
+            pause = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _MAX_PAUSE / 1000)
             self._timeouts += 1
         return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now, max(config.interval, pause))]
 

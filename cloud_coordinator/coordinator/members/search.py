@@ -24,7 +24,7 @@ from fleetfed.shared.wire.envelope import digest
 RETRY_AFTER: Final = 20
 """Further valid sums after which suspects return on trial, or a search without suspects ends."""
 _LONGEST_TRIAL: Final = 16
-_MOST_LEFT_OUT: Final = limits.MAX_QUARANTINED // 2
+_MAX_LEFT_OUT: Final = limits.MAX_QUARANTINED // 2
 """A plan names the devices on its quarantine list, which has a limited length."""
 
 Unit = tuple[str, ...]
@@ -154,7 +154,7 @@ class Search:
             return unit[0] in tried, digest(f"{sweep} {unit[0]}".encode()) if sweep else b"", unit
 
         # One sweep finds one faulty device. Several must be out at once, so later sweeps shuffle and leave out more.
-        most = min(len(units) - len(units) // (2 + sweep), _MOST_LEFT_OUT)
+        most = min(len(units) - len(units) // (2 + sweep), _MAX_LEFT_OUT)
         chosen = roster.spare(sorted(units, key=turn))[:most]
         if not chosen:
             return self

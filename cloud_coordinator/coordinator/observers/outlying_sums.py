@@ -9,14 +9,14 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.training.metrics import site_label
-from fleetfed.shared.aggregate.robust import FEWEST, OUTLYING_SUM
+from fleetfed.shared.aggregate.robust import MIN_INPUTS, OUTLYING_SUM
 from fleetfed.shared.wire.messages import Robust
 
 _log = logging.getLogger(__name__)
 
 _SHOWN: Final = 20
 """Rounds for which a warning stays in the status."""
-_MOST: Final = 10
+_MAX_WARNINGS: Final = 10
 """Most warnings in the status."""
 
 
@@ -38,14 +38,14 @@ class OutlyingSumObserver(Observer):
 
     def warnings(self) -> list[str]:
         """Return the warnings of the recent rounds."""
-        return [text for _, text in sorted(self._last.values())[-_MOST:]]
+        return [text for _, text in sorted(self._last.values())[-_MAX_WARNINGS:]]
 
 
 def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
     """Yield each warning with the gateway that it is about, which is empty for the whole fleet."""
     norms, is_robust = result.sum.relative_norms(), result.sum.robust_mean() is not None
     if result.config.aggregation.robust is not Robust.NONE and not is_robust:
-        yield "", f"`robust` needs the sums of {FEWEST} direct gateways to resist a false one, but had {len(norms)}"
+        yield "", f"`robust` needs the sums of {MIN_INPUTS} direct gateways to resist a false one, but had {len(norms)}"
     for each in result.exchanges:
         if (times := norms.get(each.gateway, 0.0)) > OUTLYING_SUM:
             site = site_label(sorted({member.site for member in each.members}))

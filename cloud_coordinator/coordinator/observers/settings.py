@@ -13,8 +13,8 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.control.tables import Table, to_table
 
 _DOCUMENT: Final = "last_settings"
-_MOST_SETTINGS: Final = 6
-_MOST_CHARACTERS: Final = 80
+_MAX_SETTINGS: Final = 6
+_MAX_CHARACTERS: Final = 80
 
 
 @dataclass(kw_only=True, eq=False)
@@ -40,8 +40,8 @@ class SettingsObserver(Observer):
         if before is None:
             return Findings()
         names = sorted(name for name in {*chosen, *before} if chosen.get(name) != before.get(name))
-        changes = [f"{name} = {settings.get(name, 'null')}"[:_MOST_CHARACTERS] for name in names]
-        return Findings(report={"changed_settings": changes[:_MOST_SETTINGS]})
+        changes = [f"{name} = {settings.get(name, 'null')}"[:_MAX_CHARACTERS] for name in names]
+        return Findings(report={"changed_settings": changes[:_MAX_SETTINGS]})
 
 
 def _flatten(table: Table, prefix: str = "") -> dict[str, str]:

@@ -53,7 +53,7 @@ _RETAINED: Final = (Broadcast.STATUS, Broadcast.TRUST, Broadcast.REVOKED, Broadc
 _BROKER: Final = ""
 """The broker among the sources of a chunk; the others are ids of gateways."""
 _PATIENCE: Final = 5.0
-_MOST_PATIENCE: Final = 300.0
+_MAX_PATIENCE: Final = 300.0
 """Seconds to wait for a chunk. The wait doubles whenever all sources have missed it, since their links may be slow."""
 
 
@@ -271,7 +271,7 @@ class CatchUp:
     def _next_source(self, manifest: Manifest, *, warn: bool) -> None:
         self._source = min((each for each in self.machine.fleet.gateways if each > self._source), default=_BROKER)
         if self._source == _BROKER:
-            self._patience = min(2 * self._patience, _MOST_PATIENCE)
+            self._patience = min(2 * self._patience, _MAX_PATIENCE)
         self.lag.behind = (
             f"the files of the fleet's version {manifest.version}, from the broker or a gateway. If none has them, "
             f"stop the coordinator and run `fleetfed coordinator catch-up --version {manifest.version} --model FILE`"

@@ -15,14 +15,14 @@ from fleetfed.shared.wire.metric import NOISE, Metric, Score, worse_by
 
 _LARGE_RISE: Final = 0.5
 """The counterpart of `LARGE_FALL` for an error or a loss, as a part of its value before."""
-_MOST_NOISE: Final = LARGE_FALL / 4
+_MAX_NOISE: Final = LARGE_FALL / 4
 """The most DP noise with which a large fall is not chance."""
 
 
 def held_out_score(metrics: Mapping[str, float], monitor: Metric | None) -> Score | None:
     """Return a version's score on held-out examples, unless it has a validation score or too much DP noise."""
     score = Score.of(metrics, monitor)
-    return score if score is not None and score.held_out and metrics.get(NOISE, 0.0) <= _MOST_NOISE else None
+    return score if score is not None and score.held_out and metrics.get(NOISE, 0.0) <= _MAX_NOISE else None
 
 
 def large_fall(metric: Metric) -> float:

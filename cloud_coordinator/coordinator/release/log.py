@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 RELEASES: Final = "releases"
 """Name of the stored document."""
-_MOST_ROWS: Final = 50
+_MAX_ROWS: Final = 50
 _TOO_MANY: Final = 0.2
 """Part of a release's devices that hold it back from which it counts as worse."""
 _JURY: Final = 3
@@ -112,7 +112,7 @@ class ReleaseLog:
             release, or 0.
     """
 
-    records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MOST_ROWS)] = ()
+    records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MAX_ROWS)] = ()
     held: bool = False
     decided: Count = 0
     restarted: Count = 0
@@ -281,7 +281,7 @@ class ReleaseLog:
             outdated=score is not None and not score.confirmed,
             reason=reason,
         )
-        if len(log.records) >= _MOST_ROWS:
+        if len(log.records) >= _MAX_ROWS:
             oldest = next(each for each in log.records if each.release not in log.needed)
             log = replace(log, records=tuple(each for each in log.records if each is not oldest))
         return replace(log, records=(*log.records, record), decided=now)

@@ -13,13 +13,13 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Mode, Robust
 from fleetfed.shared.wire.privacy import Mechanism
 
-_LEAST_BUDGET: Final = 40_000
+_MIN_BUDGET: Final = 40_000
 _BITS_PER_PARAMETER: Final = 0.5
 
 
 def default_budget(parameters: int) -> int:
     """Return the default size limit of a masked update, in bytes."""
-    return max(_LEAST_BUDGET, math.ceil(_BITS_PER_PARAMETER * parameters / 8))
+    return max(_MIN_BUDGET, math.ceil(_BITS_PER_PARAMETER * parameters / 8))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

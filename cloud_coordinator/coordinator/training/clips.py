@@ -25,7 +25,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
-_LEAST_SCALE: Final = 0.02
+_MIN_SCALE: Final = 0.02
 """The smallest assumed rms of weights. A model that starts near zero does not stay there."""
 _PEAK: Final = 8.0
 """The largest weight of a dense tensor, as a multiple of its rms."""
@@ -35,13 +35,13 @@ _FIRST_OF_STATISTICS: Final = 4.0
 _TYPICAL: Final = 16.0
 """The smallest clip, as a multiple of a typical update's rms."""
 _DECAY: Final = 0.9
-_MOST_GROWTH: Final = 8.0
+_MAX_GROWTH: Final = 8.0
 """The factor by which reports, which may be false, can raise a clip above ``reach``."""
-_MOST_OF_STATISTICS: Final = 64.0
+_MAX_OF_STATISTICS: Final = 64.0
 """The largest change in one round of the clip of moving statistics. Only a few rounds learn them."""
 _LEVEL: Final = 0.4
 """The coarsest level, relative to one device's part of the step. Rounding then adds 3 % of the step's energy."""
-_FEWEST_BITS: Final = 4
+_MIN_BITS: Final = 4
 _WEIGHT_JUMP: Final = 4.0
 """The factor between a round's mean weight and the usual one from which it is suspect."""
 _WEIGHT_DRIFT: Final = 1.25
@@ -102,7 +102,7 @@ def next_clips(
     # Rounding errors are independent, so their sum grows with the root of the number of devices.
     sizes = np.array(train.sketch or [slot.size for slot in card.tensors])
     resolved = share * math.sqrt(meta.count) * np.array([rms(each) for each in np.split(mean, np.cumsum(sizes)[:-1])])
-    wanted, ceiling = _TYPICAL * typical, _MOST_GROWTH * reach
+    wanted, ceiling = _TYPICAL * typical, _MAX_GROWTH * reach
     if train.robust is Robust.NONE:
         grown = before * np.where(np.array(meta.clipped) > 0, 2.0, _DECAY * state.measured)
         floor = np.minimum(reach, _LEVEL * resolved * levels(config.bits)) if config.bits else reach
@@ -111,7 +111,7 @@ def next_clips(
         # A median does not average rounding errors out.
         resolved = np.minimum(resolved, typical)
     clips, trained = np.minimum(wanted, ceiling), np.isin(range(len(sizes)), card.statistics, invert=True)
-    most = _MOST_OF_STATISTICS if train.training.live_statistics else 1.0
+    most = _MAX_OF_STATISTICS if train.training.live_statistics else 1.0
     clips = np.where(trained, clips, np.clip(_TYPICAL * typical, before / most, before * most))
     return replace(
         state,
@@ -136,7 +136,7 @@ def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
 def _scales(weights: Weights, card: ModelCard) -> Vector:
     """Return the rms of each tensor, or more for a sparse one. Biases start at zero, so they follow the kernels."""
     tensors = (weights[span] for span in card.table.splits())
-    own = np.array([max(rms(each), float(np.abs(each).max()) / _PEAK, _LEAST_SCALE) for each in tensors])
+    own = np.array([max(rms(each), float(np.abs(each).max()) / _PEAK, _MIN_SCALE) for each in tensors])
     is_kernel = np.array([len(slot.shape) > 1 for slot in card.tensors])
     return np.where(is_kernel, own, np.maximum(own, np.median(own[is_kernel]))) if is_kernel.any() else own
 
@@ -147,7 +147,7 @@ def _bits(clips: Vector, level: Vector, sizes: NDArray[np.int64]) -> int:
     if not moved.any():
         return MAX_BITS
     needed = 1 + np.average(np.log2(1 + clips[moved] / level[moved]), weights=sizes[moved])
-    return min(max(math.ceil(needed), _FEWEST_BITS), MAX_BITS)
+    return min(max(math.ceil(needed), _MIN_BITS), MAX_BITS)
 
 
 def _bounded(clips: Vector) -> tuple[float, ...]:

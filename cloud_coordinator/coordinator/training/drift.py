@@ -32,7 +32,7 @@ DRIFT: Final = "drift"
 _SURE: Final = 1.5
 _POOLED: Final = 5
 """Most rounds whose profiles make up that of a release."""
-_LEAST_SPREAD: Final = 1e-4
+_MIN_SPREAD: Final = 1e-4
 """Spread below which the differences of a channel are mostly rounding."""
 
 
@@ -117,7 +117,7 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     centers, deviations = np.hsplit(means[:, classes:], 2)
     # The variance over all examples is the variance within a device plus that between the devices.
     spread = np.sqrt(deviations**2 + np.add(*np.hsplit(variances[:, classes:], 2))).max(axis=0)
-    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _LEAST_SPREAD)
+    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _MIN_SPREAD)
     inputs = float(distances.max(initial=0))
     if inputs > config.inputs:
         at = int(distances.argmax())

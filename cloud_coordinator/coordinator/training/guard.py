@@ -74,7 +74,7 @@ _NAMED: Final = 3
 """Most settings or devices that are named."""
 _PROVEN: Final = 3
 """Good versions after which changed settings are no longer blamed for a ruined one."""
-_MOST_DISCARDED: Final = 10
+_MAX_DISCARDED: Final = 10
 """Ruined versions in a row at which rounds pause."""
 
 
@@ -231,7 +231,7 @@ class DivergenceGuard:
         is_proven = state.configured == self._configured(config) and state.proven >= _PROVEN
         # Without a search, the next rounds would have the same devices.
         is_hopeless = bool(divergence) and not config.allows_search
-        if not is_proven or is_hopeless or state.discarded + 1 >= _MOST_DISCARDED:
+        if not is_proven or is_hopeless or state.discarded + 1 >= _MAX_DISCARDED:
             return None
         return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
 

@@ -22,7 +22,7 @@ from fleetfed.shared.wire.metric import HOLDOUT_IN_PERCENT, IN_PERCENT, MONITOR,
 
 METRICS: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
-MOST_NOISE: Final = 0.02
+MAX_NOISE: Final = 0.02
 """The largest `Measurement.noise` with which a score still decides."""
 _NAME: Final = 40
 """Most characters of a class name in a report, so that all names fit into one reply."""
@@ -79,7 +79,7 @@ class RunMetrics:
                 found[metric.of_holdout] = trim(total.values[metric], said)
                 # The parts of a DP round's sum have no noise yet, so none of them can be a vote.
                 few = votes is not None and max(len(said), 1) < self.config.aggregation.minimum_sums
-                if metric is self.monitor and (few or total.noise > MOST_NOISE):
+                if metric is self.monitor and (few or total.noise > MAX_NOISE):
                     found[UNCONFIRMED] = 1.0
         if total.per_class and self.card.metric is Metric.ACCURACY:
             found |= _majority_baseline(meta)

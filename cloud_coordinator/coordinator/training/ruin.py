@@ -17,7 +17,7 @@ from fleetfed.shared.wire.metric import Metric
 
 _SETTLED: Final = 10
 _JUDGED: Final = 20
-_LEAST_GAP: Final = 0.05
+_MIN_GAP: Final = 0.05
 _BEYOND: Final = 1.5
 _STANDARD_ERRORS: Final = 3
 
@@ -42,7 +42,7 @@ class Course:
         """Return whether the next version is ruined if it has this score on so many examples."""
         # The standard error of the difference between two scores that are as good as the best one.
         error = math.sqrt(2 * self.best * (1 - self.best) / max(examples, 1))
-        allowed = max(_LEAST_GAP, _BEYOND * self.largest_gap, _STANDARD_ERRORS * error)
+        allowed = max(_MIN_GAP, _BEYOND * self.largest_gap, _STANDARD_ERRORS * error)
         return self.versions >= _JUDGED and self.best - score > allowed
 
     def after(self, score: float) -> Course:

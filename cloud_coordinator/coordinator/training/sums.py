@@ -9,7 +9,7 @@ import numpy as np
 
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
-from fleetfed.shared.aggregate.robust import FEWEST, RobustMean, times_median
+from fleetfed.shared.aggregate.robust import MIN_INPUTS, RobustMean, times_median
 from fleetfed.shared.wire.messages import Robust
 from fleetfed.shared.wire.metric import UNCONFIRMED, Metric
 
@@ -71,7 +71,7 @@ class RoundSum:
 
     def robust_mean(self) -> RobustMean | None:
         """Return what replaces the weighted mean. It is None without a rule, or with too few sums for one."""
-        return RobustMean(self._robust, tuple(self._parts)) if len(self._parts) >= FEWEST else None
+        return RobustMean(self._robust, tuple(self._parts)) if len(self._parts) >= MIN_INPUTS else None
 
 
 def holdout_metrics(meta: MetaSum, metric: Metric) -> dict[str, float]:

@@ -16,7 +16,7 @@ from typing import Final
 from fleetfed.shared.aggregate.analytics import Comparison, ProfileSum
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 
-_MOST_HELD_OUT: Final = 4
+_MAX_HELD_OUT: Final = 4
 """Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
 _OCTAVES: Final = 1.5
 """Most doublings by which a scale may differ from the median of the sums."""
@@ -68,7 +68,7 @@ def trim(total: float, votes: Sequence[float]) -> float:
 
 
 def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
-    most = _MOST_HELD_OUT * statistics.median_low(each.holdout_examples / each.count for each in votes)
+    most = _MAX_HELD_OUT * statistics.median_low(each.holdout_examples / each.count for each in votes)
     weights = [min(each.holdout_examples, round(most * each.count) or 1) for each in votes]
 
     def mean(whole: float | None, values: Sequence[float]) -> float:

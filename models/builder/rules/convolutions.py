@@ -16,7 +16,7 @@ from fleetfed.models.builder.rules.windows import seen, unslid, windows
 
 Tensor = Any
 
-_MOST_CHANNELS = 4832
+_MAX_CHANNELS = 4832
 """Of a depthwise convolution whose weights change: with more, the kernel of both TFLite runtimes never ends."""
 
 
@@ -159,7 +159,7 @@ def depthwise_conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
         x = tf.reshape(tf.transpose(x, (1, 2, 0, 3)), [1, down.span, right.span, -1])
         kernel = tf.reshape(tf.transpose(flow, (1, 2, 0, 3)), [down.count, right.count, -1, 1])
         strides = (down.stride, right.stride)
-        parts, most = [(x, kernel)], _MOST_CHANNELS
+        parts, most = [(x, kernel)], _MAX_CHANNELS
         if x.shape[-1] > most:
             parts = [(x[..., a : a + most], kernel[:, :, a : a + most]) for a in range(0, x.shape[-1], most)]
         gradients = [tf.nn.depthwise_conv2d(*part, [1, 1, 1, 1], "VALID", dilations=strides) for part in parts]

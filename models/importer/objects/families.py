@@ -18,7 +18,7 @@ from fleetfed.models.importer.interface import last_operator
 from fleetfed.models.importer.network import Network, Node, parse_original
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MOST_DETECTIONS, Objects
+from fleetfed.shared.model.boxes import MAX_DETECTIONS, Objects
 from fleetfed.shared.model.pixels import picture_shape
 
 POST_PROCESSING: Final = "TFLite_Detection_PostProcess"
@@ -48,8 +48,8 @@ class Ssd:
         self.objects = Objects(
             classes=int(settings["num_classes"]),
             trained=(),
-            most_detections=min(int(settings["max_detections"]), MOST_DETECTIONS),
-            least_score=max(float(settings["nms_score_threshold"]), 0.0),
+            most_detections=min(int(settings["max_detections"]), MAX_DETECTIONS),
+            min_score=max(float(settings["nms_score_threshold"]), 0.0),
             most_overlap=float(settings["nms_iou_threshold"]),
             suppresses_across_classes=not settings.get("use_regular_nms"),
         )

@@ -7,7 +7,7 @@ from typing import Final
 from fleetfed.models.importer.network import Network
 from fleetfed.shared.model.pixels import picture_shape
 
-_FEWEST_CANDIDATES: Final = 80
+_MIN_CANDIDATES: Final = 80
 """YOLOv8 has 84 candidate boxes for a picture of 64 x 64 pixels."""
 _SMALLEST_CELL: Final = 18
 """A cell of YOLOv3 has three anchors, each with a box, a confidence and at least one class."""
@@ -42,7 +42,7 @@ def _joined_candidates(network: Network) -> list[int]:
         shape = network.tensors[node.outputs[0]].shape
         if node.kind == "CONCATENATION" and _is_list(shape) and varying.issuperset(node.inputs):
             count = shape[node.options.get("axis", 0)]
-            if count >= _FEWEST_CANDIDATES and len({network.tensors[each].shape for each in node.inputs}) > 1:
+            if count >= _MIN_CANDIDATES and len({network.tensors[each].shape for each in node.inputs}) > 1:
                 counts.append(count)
     return sorted(counts, reverse=True)
 

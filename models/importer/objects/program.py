@@ -17,7 +17,7 @@ from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.card import MOST_FEATURES, Input, Output
+from fleetfed.shared.model.card import MAX_FEATURES, Input, Output
 
 
 def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
@@ -52,7 +52,7 @@ def make_program(
     """Return the program, and `Trainable.caching`."""
     tensors = family.boxes, family.logits
     ends = [End(output=Output(shape=network.tensors[each].shape[1:]), tensor=each, scores=each) for each in tensors]
-    trainable = Trainable(network, inputs, ends, layers, normalizations={}, gains={}, most_features=MOST_FEATURES)
+    trainable = Trainable(network, inputs, ends, layers, normalizations={}, gains={}, most_features=MAX_FEATURES)
     raw = trainable.program()
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:

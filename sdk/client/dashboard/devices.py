@@ -18,7 +18,7 @@ from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.trust.device_names import display_names, name_order
 
 PAGE: Final = 50
-_MOST_SORTED: Final = 500
+_MAX_SORTED: Final = 500
 """Matches that are sorted as a whole. The coordinator knows no names, so each page must fetch all of them."""
 _REFRESH: Final = 15.0
 """Seconds between two requests for the names."""
@@ -64,8 +64,8 @@ class DeviceDirectory:
         )
         query, warning = search_names(query, self._names)
         found = await self._sorted_page(client, query)
-        if self._names and found.matched > _MOST_SORTED and not warning:
-            warning = self._problem or f"With over {_MOST_SORTED} matches, names are sorted only within each page."
+        if self._names and found.matched > _MAX_SORTED and not warning:
+            warning = self._problem or f"With over {_MAX_SORTED} matches, names are sorted only within each page."
         names = _select(self._names, (each.id for each in found.devices))
         return to_table(found) | {"names": names, "warning": warning or self._problem}
 
@@ -74,12 +74,12 @@ class DeviceDirectory:
         if query.after.isdecimal():
             return await self._page_of_all(client, query, int(query.after))
         found = await client.ask(query)
-        if found.next and not query.after and found.matched <= _MOST_SORTED:
+        if found.next and not query.after and found.matched <= _MAX_SORTED:
             return await self._page_of_all(client, query, 0)
         return replace(found, devices=self._sorted(found.devices))
 
     async def _page_of_all(self, client: ControlClient, query: ListDevices, start: int) -> DevicePage:
-        found = await ask_devices(client, replace(query, after="", limit=_MOST_SORTED))
+        found = await ask_devices(client, replace(query, after="", limit=_MAX_SORTED))
         end = start + PAGE
         following = str(end) if end < len(found.devices) else found.next
         return replace(found, devices=self._sorted(found.devices)[start:end], next=following)

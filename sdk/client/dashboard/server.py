@@ -69,7 +69,7 @@ ALLOWED: Final = frozenset(
 )
 """What the page may ask for. Keys and files stay with the command line."""
 _NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
-_MOST: Final = 16_384
+_MAX_COMMAND: Final = 16_384
 """Bytes of a command."""
 _MAX_HEADER: Final = 1 << 16
 """Bytes of one request header: a browser sends the cookies of every program that ever served a page here."""
@@ -232,8 +232,8 @@ class Dashboard:
             raise _Rejection(HTTPStatus.FORBIDDEN, "this page is read-only")
         if request.content_length is None:
             raise _Rejection(HTTPStatus.LENGTH_REQUIRED, "a command needs a Content-Length header")
-        if request.content_length > _MOST:
-            raise _Rejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MOST} bytes")
+        if request.content_length > _MAX_COMMAND:
+            raise _Rejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MAX_COMMAND} bytes")
         try:
             asked = json.loads(await request.read())
             command, arguments = Command(asked["command"]), dict(asked.get("arguments", {}))

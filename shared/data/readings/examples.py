@@ -24,9 +24,9 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.series import ENOUGH_WINDOWS, Series
 
-MOST_WINDOWS: Final = 2000
+MAX_WINDOWS: Final = 2000
 """The windows of one machine that train. Neighboring windows differ by one row, so more would add little."""
-_MOST_VALUES: Final = 1 << 22
+_MAX_VALUES: Final = 1 << 22
 """The values of a machine's latest rows among which windows are chosen."""
 _LONGEST_ALARMS: Final = 3
 _LEFT_OUT: Final = -1
@@ -111,7 +111,7 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
 def windows_per_machine(config: DataConfig, card: ModelCard, machines: int) -> int:
     """Return how many windows of each machine train on a device that serves this many."""
     fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
-    return min(MOST_WINDOWS, max(fitting // max(machines, 1), 1))
+    return min(MAX_WINDOWS, max(fitting // max(machines, 1), 1))
 
 
 def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -> MachineExamples:
@@ -175,7 +175,7 @@ def _candidate_rows(grid: Grid, recording: Recording, card: ModelCard) -> Rows:
     """Return the latest rows that fit. For a classifier, those of older faults take up to half of the room."""
     series = card.series
     assert series is not None
-    most = _MOST_VALUES // max(len(series.channels), 4)
+    most = _MAX_VALUES // max(len(series.channels), 4)
     latest = grid.recorded_rows(most)
     if not card.classes or not len(latest):
         return latest

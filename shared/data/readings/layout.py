@@ -30,7 +30,7 @@ _EQUIPMENT: Final = re.compile(
 )
 _UNIT: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
 _SAMPLED: Final = 200
-_MOST_COMBINATIONS: Final = 20_000
+_MAX_COMBINATIONS: Final = 20_000
 _DEEPEST: Final = 6
 
 
@@ -134,7 +134,7 @@ class Layout:
             return [{}]
         found: dict[tuple[str, ...], None] = {}
         for record in self._records():
-            if len(found) < _MOST_COMBINATIONS:
+            if len(found) < _MAX_COMBINATIONS:
                 found[tuple(text_at(record, column) for column in columns)] = None
         return [dict(zip(columns, each, strict=True)) for each in found]
 

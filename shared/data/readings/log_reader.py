@@ -16,13 +16,13 @@ from fleetfed.shared.data.readings.layout import Layout, text_at
 from fleetfed.shared.data.readings.log_records import Record
 from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import READING, Stretch
-from fleetfed.shared.data.sensor_config import MOST_MACHINES, ChannelSource
+from fleetfed.shared.data.sensor_config import MAX_MACHINES, ChannelSource
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel
 
-_MOST_LABELS: Final = 65_536
-_MOST_ROUTES: Final = 4096
-_MOST_SPANS: Final = 256
+_MAX_LABELS: Final = 65_536
+_MAX_ROUTES: Final = 4096
+_MAX_SPANS: Final = 256
 _OVERLAP: Final = 1.25
 _PACKED: Final = struct.Struct("<df")
 
@@ -45,13 +45,13 @@ class _Track:
         """Extend the span of time in which the log's unused text columns have these values."""
         if texts == self.texts:
             self.spans[-1][1] = time
-        elif len(self.spans) < _MOST_SPANS:
+        elif len(self.spans) < _MAX_SPANS:
             self.texts = texts
             self.spans.append([time, time])
 
     def has_parallel_texts(self) -> bool:
         """Return whether such spans mostly overlap. The text then names machines, and not one machine's states."""
-        if not 1 < len(self.spans) < _MOST_SPANS:
+        if not 1 < len(self.spans) < _MAX_SPANS:
             return False
         return bool(np.abs(np.diff(self.spans)).sum() > _OVERLAP * np.ptp(self.spans))
 
@@ -179,13 +179,13 @@ class LogReader:
                     route.targets.append((self._track(machine, name), sender))
             except SkippedError as error:
                 route.failures.append((name, error.cause))
-        if len(self._routes) < _MOST_ROUTES:
+        if len(self._routes) < _MAX_ROUTES:
             self._routes[key] = route
         return route
 
     def _track(self, machine: str, name: str) -> _Track:
         if machine not in self._tracks and self._most_bytes is not None:
-            if len(self._tracks) == MOST_MACHINES:
+            if len(self._tracks) == MAX_MACHINES:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._channel_bytes = self._most_bytes // (len(self._tracks) + 1) // len(self._sources)
         valid = self._channels[name].range if name in self._channels else (-math.inf, math.inf)
@@ -223,7 +223,7 @@ class LogReader:
         """Keep a label like a reading, as its number."""
         try:
             label = payloads.label_of(value)
-            if label not in self._labels and len(self._labels) > _MOST_LABELS:
+            if label not in self._labels and len(self._labels) > _MAX_LABELS:
                 raise SkippedError(Cause.BAD_LABEL)
         except SkippedError as error:
             self._skipped[LABELS, error.cause] += 1

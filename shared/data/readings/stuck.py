@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 
-_FEWEST_CHANGES: Final = 20
+_MIN_CHANGES: Final = 20
 """A channel with fewer changes may be a switch or a set point, and is never stuck."""
 _USUAL: Final = 3
 """A pause that occurred this often is usual, such as that of a machine that stands still at night."""
@@ -27,7 +27,7 @@ def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tu
     is_known = np.isfinite(values)
     is_stuck = np.zeros(len(values), np.bool_)
     changes = np.flatnonzero(np.diff(values[is_known])) + 1
-    if len(changes) < _FEWEST_CHANGES:
+    if len(changes) < _MIN_CHANGES:
         return 0, is_stuck
     pauses = np.diff(changes, prepend=0, append=is_known.sum()).astype(np.intp)
     # The last pause has not ended, and must not raise its own limit.

@@ -93,7 +93,7 @@ async def test_committed_round_updates_round_and_site_metrics(worlds: Callable[.
 async def test_sites_beyond_the_label_limit_are_grouped_as_other(
     worlds: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitoring, "_MOST_SITES", 1)
+    monkeypatch.setattr(monitoring, "_MAX_SITES", 1)
     world = worlds(rounds=plain_rounds(weight_cap=50))
     gateways = [ScriptedGateway(world.fleet, f"g{number}", [f"d{number}"]) for number in range(3)]
     await world.join(*gateways)

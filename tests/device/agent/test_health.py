@@ -77,11 +77,11 @@ def test_device_without_data_is_healthy(site: Site) -> None:
 def test_device_stays_healthy_under_plans_with_an_impossible_setting(site: Site) -> None:
     site.publish_model()
     site.thread()
-    for number in range(1, worker.MOST_FAILURES + 2):
+    for number in range(1, worker.MAX_FAILURES + 2):
         site.next_plan(training=Training(class_weight={"no such class": 2.0}))
         site.gateway.wait(lambda number=number: len(site.gateway.declines) >= number)  # type: ignore[misc]
     assert {decline.reason for _, decline in site.gateway.declines} == {DeclineReason.TRAINING_FAILED}
-    site.wait_status(lambda s: len(s["rounds"]) > worker.MOST_FAILURES)
+    site.wait_status(lambda s: len(s["rounds"]) > worker.MAX_FAILURES)
     assert health(site) == 0
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from fleetfed_testing.bulletins import Bulletins
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.device.incoming.bulletin import FETCH_AGAIN, MOST_FETCHED, BulletinReader
+from fleetfed.device.incoming.bulletin import FETCH_AGAIN, MAX_FETCHED, BulletinReader
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.mqtt.download import WINDOW
 from fleetfed.shared.trust.certificates import Role
@@ -33,7 +33,7 @@ class Link:
     def subscribe(self, *filters: str) -> None:
         self.filters.update(filters)
         self.asked += filters
-        assert len(self.filters) <= MOST_FETCHED
+        assert len(self.filters) <= MAX_FETCHED
 
     def unsubscribe(self, *filters: str) -> None:
         self.filters.difference_update(filters)
@@ -63,7 +63,7 @@ class Link:
 
 
 def test_a_device_stays_within_the_subscription_limit() -> None:
-    assert len(DEVICE_BROADCASTS) + 1 + MOST_FETCHED + WINDOW <= limits.MAX_SUBSCRIPTIONS
+    assert len(DEVICE_BROADCASTS) + 1 + MAX_FETCHED + WINDOW <= limits.MAX_SUBSCRIPTIONS
 
 
 def test_without_a_gap_each_message_arrives_once_and_nothing_is_subscribed() -> None:
@@ -112,10 +112,10 @@ def test_unanswered_subscription_is_renewed_after_a_timeout() -> None:
     link = Link()
     bulletins, _ = link.publish_round(1)
     link.hear(bulletins[-1], bulletins[-1])
-    assert len(link.asked) == MOST_FETCHED
+    assert len(link.asked) == MAX_FETCHED
     link.now += FETCH_AGAIN
     link.hear(bulletins[-1])
-    assert len(link.asked) == 2 * MOST_FETCHED
+    assert len(link.asked) == 2 * MAX_FETCHED
 
 
 def test_stale_subscription_from_a_previous_process_is_removed() -> None:

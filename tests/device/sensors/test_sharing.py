@@ -127,7 +127,7 @@ def test_forget_warns_of_a_task_that_the_device_has_left(tasks: list[Setup], tmp
 
 
 def test_a_label_that_finds_a_full_inbox_is_counted_and_applies_to_its_own_task(tasks, monkeypatch) -> None:
-    monkeypatch.setattr(sharing, "MOST_WAITING", 1)
+    monkeypatch.setattr(sharing, "MAX_WAITING", 1)
     with running(tasks[0]) as collector:
         for label in "ab":
             send(collector, "label", label=label, since=START, before=START + 1)
@@ -175,7 +175,7 @@ def test_one_message_on_a_real_broker_reaches_both_sensor_processes(tmp_path: Pa
 
 
 def test_forget_passes_an_inbox_that_labels_have_filled(tasks, monkeypatch) -> None:
-    monkeypatch.setattr(sharing, "MOST_WAITING", 1)
+    monkeypatch.setattr(sharing, "MAX_WAITING", 1)
     with running(tasks[0]) as collector:
         send(collector, "label", label="a", since=START, before=START + 1)
         send(collector, "label", label="forget")

@@ -199,7 +199,7 @@ def test_repeated_crashes_make_a_device_not_ready_while_releases_continue(
     gateway = site.gateway
     start(site)
     (sensor / "fault").write_text(SEGFAULT)
-    for number in range(1, worker.MOST_FAILURES + 1):
+    for number in range(1, worker.MAX_FAILURES + 1):
         assert gateway.presence["d-1"].state is MemberState.READY
         site.next_plan()
         gateway.wait(lambda: len(gateway.declines) == number)  # noqa: B023

@@ -63,8 +63,8 @@ def test_features_that_outgrow_their_cache_give_the_same_run() -> None:
 
 
 def test_memory_of_a_validation_does_not_grow_by_the_features_that_outgrow_their_cache(monkeypatch) -> None:
-    monkeypatch.setattr(features, "_MOST_IN_MEMORY", 20_000)
-    monkeypatch.setattr(features, "_MOST_READ", 0)
+    monkeypatch.setattr(features, "_MAX_IN_MEMORY", 20_000)
+    monkeypatch.setattr(features, "_MAX_READ", 0)
     built = model()
 
     def peak(pictures: int) -> int:

@@ -108,7 +108,7 @@ def test_full_or_unwritable_disk_changes_no_update(train, tmp_path, monkeypatch)
 
 
 def test_features_of_a_sensor_stay_in_bounded_memory(passes, tmp_path, monkeypatch):
-    monkeypatch.setattr(features, "_MOST_IN_MEMORY", 30 * 264)
+    monkeypatch.setattr(features, "_MAX_IN_MEMORY", 30 * 264)
     device = trainer(tmp_path, function="fleetfed_testing.pretrained:sensor")
     device.train(task(tmp_path))
     device.train(task(tmp_path))

@@ -88,7 +88,7 @@ def test_mask_key_of_wrong_length_is_rejected(library: str, size: int) -> None:
 
 
 def test_a_vector_beyond_the_end_of_the_stream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prg, "_MOST", 8 * 10)
+    monkeypatch.setattr(prg, "_MAX_STREAM", 8 * 10)
     stream(KEY, 10)
     with pytest.raises(ValueError, match="11 words"):
         stream(KEY, 11)

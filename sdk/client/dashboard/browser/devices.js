@@ -2,7 +2,7 @@
 
 /** Milliseconds without a keystroke until a search is sent. */
 const TYPING_PAUSE = 200;
-const LEAST_REFRESH = 3000;
+const MIN_REFRESH = 3000;
 /** Milliseconds between two refreshes for each device, since the coordinator looks through all of them. */
 const REFRESH_PER_DEVICE = 0.4;
 const DEVICE_COLUMNS = ["Device", "Site", "State", "Last heard", "Release received", "Software", "Notes"];
@@ -55,7 +55,7 @@ async function loadDevices(requestNumber) {
     if (requestNumber !== deviceRequests) return;
     fill(byId("matched"), withCommands(`${capital(error.message)}.`));
   }
-  loadDevicesIn(Math.max(LEAST_REFRESH, REFRESH_PER_DEVICE * (shown.devices_total ?? 0)));
+  loadDevicesIn(Math.max(MIN_REFRESH, REFRESH_PER_DEVICE * (shown.devices_total ?? 0)));
 }
 
 function drawDevices({ devices, matched, names = {}, next = "", warning = "", truncated = false }) {

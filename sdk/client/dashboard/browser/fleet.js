@@ -1,6 +1,6 @@
 // The fleet by site, the worst first. In a small fleet each device is a square; in a large one those in trouble are.
 
-const MOST_SITES = 50;
+const MAX_SITES = 50;
 /** Sites above which there is a field to find one. */
 const MANY_SITES = 8;
 const STATES = {
@@ -29,7 +29,7 @@ function drawFleet() {
   const wanted = byId("find").value.trim().toLowerCase();
   const devices = byGateway(shown.devices);
   const found = shown.sites.filter((site) => matches(wanted, site, devices.get(site.id) ?? []));
-  const sites = found.sort((one, other) => badness(other) - badness(one)).slice(0, MOST_SITES);
+  const sites = found.sort((one, other) => badness(other) - badness(one)).slice(0, MAX_SITES);
   const left = found.length - sites.length;
   byId("find").hidden = !wanted && shown.sites.length <= MANY_SITES;
   byId("squares").hidden = !shown.devices.length || !byId("find").hidden;

@@ -1,7 +1,7 @@
 // What happens now, what holds it up, and what needs somebody.
 
 const OPEN = ["opening", "collecting", "stepping"];
-const MOST_TROUBLE = 5;
+const MAX_TROUBLE = 5;
 let wantedRounds = 20;
 let drawnActions = "";
 
@@ -100,7 +100,7 @@ function startButton(kind) {
 let toldTrouble = null;
 
 function drawTrouble() {
-  const first = shown.trouble.slice(0, MOST_TROUBLE);
+  const first = shown.trouble.slice(0, MAX_TROUBLE);
   const more = shown.trouble.length - first.length;
   byId("trouble").hidden = !first.length;
   fill(

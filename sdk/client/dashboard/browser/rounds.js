@@ -2,7 +2,7 @@
 
 const CHART = { height: 320, left: 44, right: 58, top: 8, scores: 166, lossTop: 186, loss: 236, bytes: 298 };
 /** Rounds that the chart makes room for while there are fewer. */
-const LEAST_ROUNDS = 12;
+const MIN_ROUNDS = 12;
 /** Pixels of a bar below which nobody could tell two apart: then there are lines. */
 const NARROWEST_BAR = 2;
 /** The kinds of loss in a round's row. The chart shows the first that it finds. */
@@ -61,7 +61,7 @@ function measured(rows) {
   const high = Math.ceil(greatest / step - 1e-9) * step || step;
   const most = Math.max(1, ...rows.map((row) => Math.max(row.update_bytes || 0, row.patch_bytes || 0)));
   const width = byId("plot").clientWidth || 600;
-  const slot = (width - CHART.left - CHART.right) / Math.max(rows.length, LEAST_ROUNDS);
+  const slot = (width - CHART.left - CHART.right) / Math.max(rows.length, MIN_ROUNDS);
   const barRoom = CHART.bytes - CHART.loss - 18;
   return {
     rows,

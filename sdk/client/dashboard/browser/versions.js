@@ -1,6 +1,6 @@
 // The versions of the model, latest first, and the way back to one.
 
-const MOST_VERSIONS = 100;
+const MAX_VERSIONS = 100;
 
 function drawVersions() {
   const versions = shown.versions;
@@ -12,7 +12,7 @@ function drawVersions() {
   byId("versions-count").textContent = versions.length
     ? `${plural(versions.length, "version")}, latest first`
     : "";
-  const rows = versions.slice(0, MOST_VERSIONS).map((version, index) =>
+  const rows = versions.slice(0, MAX_VERSIONS).map((version, index) =>
     versionRow(version, {
       score: scores[index],
       isLatest: index === 0,

@@ -5,7 +5,7 @@ from typing import Any
 from fleetfed_testing.gradient_cases import MARKS, Case, cases, check, tf, without_case
 
 from fleetfed.models.builder.rules import convolutions
-from fleetfed.models.builder.rules.convolutions import _MOST_CHANNELS as MOST_CHANNELS
+from fleetfed.models.builder.rules.convolutions import _MAX_CHANNELS as MAX_CHANNELS
 
 pytestmark = MARKS
 
@@ -58,8 +58,8 @@ CASES = [
     Case(
         "DepthwiseConv2dNative",
         lambda x, kernel: tf.square(tf.nn.depthwise_conv2d(x, kernel, (1, 1, 1, 1), "VALID")),
-        (3, 3, 2, MOST_CHANNELS // 2),
-        (2, 2, MOST_CHANNELS // 2, 1),
+        (3, 3, 2, MAX_CHANNELS // 2),
+        (2, 2, MAX_CHANNELS // 2, 1),
     ),
 ]
 

@@ -16,14 +16,14 @@ from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_mach
 from fleetfed.shared.data.retention import RetentionClock
 
 UNITS = {"flow": ""}
-MOST_BYTES = 300_000
+MAX_BYTES = 300_000
 
 
 class Store(ReadingStore):
     """Times are seconds after `START`."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, UNITS, most_bytes=MOST_BYTES)
+        super().__init__(path, UNITS, most_bytes=MAX_BYTES)
         self.path = path
 
     def record(self, since: int, before: int, machine: str = "p") -> None:
@@ -116,7 +116,7 @@ def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_oth
     store.label(10_000, 60_000, "worn")
     store.record(4000, 70_000)
     assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(64_000, 70_000)}
-    assert len(store.times()) * READING.itemsize < MOST_BYTES
+    assert len(store.times()) * READING.itemsize < MAX_BYTES
     assert len(store.times("quiet")) == 3000
 
 
