@@ -38,7 +38,9 @@ def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, s
         raise ConfigError(
             f"topic_prefix {inventory.topic_prefix!r} must not contain a dot, which RabbitMQ uses as a separator"
         )
-    users, grants, topics = [], [], []
+    users = []
+    grants = []
+    topics = []
     for name, rules in sorted(permissions(inventory).items()):
         queue = rf"mqtt-subscription-{re.escape(inventory.client_id_prefix + name)}qos[01]"
         both = rf"^({queue}|{re.escape(EXCHANGE)})$"

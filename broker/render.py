@@ -64,7 +64,8 @@ def render_acl(inventory: Inventory, *, exact: bool = False) -> str:
 
 def acl_warnings(inventory: Inventory, *, exact: bool = False) -> list[str]:
     """Return what an operator must know about the list of `render_acl`: whom it admits, and if it loads slowly."""
-    sites, warnings = [] if exact else pattern_sites(inventory), []
+    sites = [] if exact else pattern_sites(inventory)
+    warnings = []
     if sites:
         where = f"site {sites[0]}" if len(sites) == 1 else f"all {len(sites)} sites"
         warnings.append(

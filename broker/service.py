@@ -81,7 +81,9 @@ class BrokerService:
     """
 
     def __init__(self, settings: BrokerServiceConfig) -> None:
-        self._settings, self._state, tls = settings, settings.state, settings.identity / TLS_DIRECTORY
+        self._settings = settings
+        self._state = settings.state
+        tls = settings.identity / TLS_DIRECTORY
         self._tls = TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem")
         self._key = SigningKey.load(settings.identity / KEY_FILE)
         self._systemd = Notifier()
@@ -116,13 +118,16 @@ class BrokerService:
             self._stop_mosquitto()
 
     def _follow_hub(self) -> None:
-        settings, known, pause = self._settings, b"", 0.0
+        settings = self._settings
+        known = b""
+        pause = 0.0
         while not self._stopped.wait(pause):
             try:
                 hub = HubClient(settings.hub, client_context(self._tls, client_certificate=False), settings)
                 if (version := hub.request("/v1/version")) != known:
                     self._fetched.append(_complete(hub.ask(FetchBrokerFiles(), self._key).files))
-                known, self._hub_problem = version, ""
+                known = version
+                self._hub_problem = ""
             except FleetFedError as error:
                 if str(error) != self._hub_problem:
                     _log.warning("cannot update the access list and the revocations; retrying: %s", error)
@@ -174,7 +179,8 @@ class BrokerService:
         return False
 
     def _start_mosquitto(self) -> None:
-        settings, state = self._settings, self._state
+        settings = self._settings
+        state = self._state
         if self._port_is_open():
             raise ConfigError(f"another program listens on port {settings.port}. Stop it, or choose another port")
         tls = TlsFiles(state / "ca.pem", self._tls.cert, self._tls.key, state / "crl.pem")
@@ -195,7 +201,8 @@ class BrokerService:
             except subprocess.TimeoutExpired:
                 self._mosquitto.kill()
                 self._mosquitto.wait()
-        self._mosquitto, self._is_listening = None, False
+        self._mosquitto = None
+        self._is_listening = False
 
     def _report(self) -> None:
         problem = ""

@@ -11,7 +11,8 @@ def topic_matches(topic_filter: str, topic: str) -> bool:
         return False
     if "+" not in topic_filter and topic_filter[-1:] != "#":
         return False
-    wanted, levels = topic_filter.split("/"), topic.split("/")
+    wanted = topic_filter.split("/")
+    levels = topic.split("/")
     for index, level in enumerate(wanted):
         if level == "#":
             return True

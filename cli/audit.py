@@ -210,7 +210,8 @@ def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
             )
         try:
             settings = tomllib.loads(path.read_text("utf-8-sig"))
-            state, identity = path.parent / settings["state"], path.parent / settings["identity"]
+            state = path.parent / settings["state"]
+            identity = path.parent / settings["identity"]
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(f"{path} does not configure a coordinator or an enrollment service: {error}") from error
         found[state / LOG] = Identity.load(identity)

@@ -69,7 +69,8 @@ def bench(
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
     from fleetfed.sdk.simulation.papers import measure, report, tables
 
-    chosen, out = tables.PAPERS[paper], out or Path("runs") / "bench" / paper
+    chosen = tables.PAPERS[paper]
+    out = out or Path("runs") / "bench" / paper
     if unknown := set(names) - chosen.tables.keys():
         raise click.UsageError(f"{paper} has no table {min(unknown)}. Available tables: {', '.join(chosen.tables)}")
     changes = with_assignments({}, settings)

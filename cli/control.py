@@ -55,7 +55,8 @@ def operator_config(path: Path) -> OperatorConfig:
     Raises:
         ConfigError: The file or the task's name is invalid.
     """
-    config, context = OperatorConfig.load(path), click.get_current_context(silent=True)
+    config = OperatorConfig.load(path)
+    context = click.get_current_context(silent=True)
     return replace(config, task=name) if context and (name := context.meta.get(_TASK)) else config
 
 

@@ -59,7 +59,8 @@ def evaluate(
 
 def describe(row: RoundRow) -> list[str]:
     """Describe the result of an evaluation round in a few lines."""
-    what, score = f"version {row.evaluates} on {row.contributors} devices", row.score
+    what = f"version {row.evaluates} on {row.contributors} devices"
+    score = row.score
     if score is None:
         lines = [f"{what}: no device has held-out examples. Set holdout under [data] in device.toml."]
     else:

@@ -20,18 +20,26 @@ INTERRUPTED: Final = 130
 
 def report(error: FleetFedError | OSError, *, as_json: bool) -> int:
     """Print an error without a traceback; return the exit code."""
-    label, code, detail = "failed", FAILED, str(error)
+    label = "failed"
+    code = FAILED
+    detail = str(error)
     match error:
         case ConfigError():
-            label, code = "config", CONFIG
+            label = "config"
+            code = CONFIG
         case StorageError():
-            label, code = "storage", STORAGE
+            label = "storage"
+            code = STORAGE
         case NoAnswerError():
-            label, code = "no_answer", NO_ANSWER
+            label = "no_answer"
+            code = NO_ANSWER
         case RejectedError():
-            label, code = error.label, REJECTED
+            label = error.label
+            code = REJECTED
         case OSError() if remedy := disk_remedy(error, Path()):
-            label, code, detail = "storage", STORAGE, f"{error.filename or '.'}: {remedy}"
+            label = "storage"
+            code = STORAGE
+            detail = f"{error.filename or '.'}: {remedy}"
         case OSError():
             label = "os_error"
     if as_json:

@@ -171,7 +171,8 @@ def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
     # In a device's release, the card belongs to the fleet's file.
-    trainable, card = file.with_stem(f"{file.stem}.fleet"), file.with_suffix(".card")
+    trainable = file.with_stem(f"{file.stem}.fleet")
+    card = file.with_suffix(".card")
     if trainable.exists() and trainable.stat().st_size != file.stat().st_size:
         file = trainable
     model = read_model(file, card)
@@ -207,7 +208,8 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
     card = ModelCard.decode(encoded)
     if path is not None:
         tflite_source.check_original(path, trained, card)
-    original, written = original_of(trained, card), write_back(trained, card)
+    original = original_of(trained, card)
+    written = write_back(trained, card)
     facts: _Facts = {"bytes": len(written.data)}
     if written.warning:
         facts["warning"] = written.warning

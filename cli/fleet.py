@@ -393,7 +393,8 @@ def _show_withdrawals(result: Withdrawals, own_task: str) -> None:
 
 
 def _withdrawal_lines(result: Withdrawal, task: str = "") -> Iterator[str]:
-    device, version = result.device, result.last_version_without
+    device = result.device
+    version = result.last_version_without
     if result.contributions:
         yield f"Deleted the record of {device}. Rounds with its updates: {result.contributions}."
         yield f"Version {version} is the last version before its first update."

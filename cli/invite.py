@@ -128,7 +128,8 @@ def device(
     if name and count > 1:
         raise click.UsageError("--id names one device, so it cannot be combined with --count")
     endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None
-    hub, now = Hub(config), unix_ms()
+    hub = Hub(config)
+    now = unix_ms()
     keyring = require_keyring(directory, hub, "inviting a device")
     secret, grant = admissions.invite(keyring, site=site, owner=owner, device=name, now=now)
     invitation = hub.invite(keyring, secret, grant, uses=count, lifetime=expires, spent=spent, now=now)
@@ -187,13 +188,15 @@ def gateway(
     site: str, upstream: str, broker: str, replace: bool, out: Path | None, config: Path, directory: Path, as_json: bool
 ) -> int:
     """Add a site, and write the invitation of its gateway."""
-    keyring, now = _open(directory, config), unix_ms()
+    keyring = _open(directory, config)
+    now = unix_ms()
     live = {each.site: each for each in _live(keyring, MemberRole.GATEWAY)}
     upstream = upstream or (live[site].upstream if site in live else CLOUD_SITE)
     NewMember(id=f"g-{site}", role=MemberRole.GATEWAY, site=site, upstream=upstream).check()
     if upstream not in (CLOUD_SITE, *live):
         raise ConfigError(f"the upstream site {upstream} has no gateway. Invite that one first")
-    out, old = require_new(out or Path(f"{site}.invitation"), "--out"), Network.load(directory).brokers.get(site)
+    out = require_new(out or Path(f"{site}.invitation"), "--out")
+    old = Network.load(directory).brokers.get(site)
     host, port = (old.host, old.port) if old and not broker else broker_address(broker, BROKER_PORT)
     replaced = _replaced([live[site]] if site in live else [], replace) + ([old.id] if old else [])
     problem = _revoke(keyring, replaced, config)
@@ -209,7 +212,8 @@ def gateway(
 @_file_options
 def operator(name: str, viewer: bool, site: str, out: Path | None, config: Path, directory: Path, as_json: bool) -> int:
     """Write the invitation of a person who operates or watches the fleet."""
-    keyring, role = _open(directory, config), MemberRole.VIEWER if viewer else MemberRole.OPERATOR
+    keyring = _open(directory, config)
+    role = MemberRole.VIEWER if viewer else MemberRole.OPERATOR
     if name.startswith("d-"):
         raise ConfigError(f"{name}: IDs that start with d- are reserved for devices. Choose another ID")
     wanted = NewMember(id=name, role=role, site=site).check()
@@ -228,7 +232,8 @@ def coordinator(
 
     On the same host, the coordinator keeps its models and history. On another one, restore a backup.
     """
-    keyring, inputs = _open(directory, config), read_inputs(model, validation)
+    keyring = _open(directory, config)
+    inputs = read_inputs(model, validation)
     out = require_new(out or Path("coordinator.invitation"), "--out")
     replaced = _replaced(_live(keyring, MemberRole.COORDINATOR), replace)
     member = invitations.issue(keyring, "coordinator", MemberRole.COORDINATOR, now=unix_ms())
@@ -253,7 +258,8 @@ def hub(
     The ports and the broker default to those of the former hub. On the same host, the hub keeps its device registry.
     Run `fleetfed keys publish` once it has joined.
     """
-    keyring, out = Keyring.load(directory), require_new(out or Path("hub.invitation"), "--out")
+    keyring = Keyring.load(directory)
+    out = require_new(out or Path("hub.invitation"), "--out")
     operator_of_fleet(config, keyring.fleet)
     network = Network.load(directory)
     broker_entry = network.brokers.get(CLOUD_SITE)
@@ -324,7 +330,8 @@ def _finish(
             Hub(config).update(keyring)
     except FleetFedError as error:
         problem += f" The broker does not admit the member yet: {error}. To try again, run: fleetfed keys publish"
-    ids, problem = [each.id for each in members], problem.strip()
+    ids = [each.id for each in members]
+    problem = problem.strip()
     if as_json:
         output.print_json({"file": out, "ids": ids, "detail": problem, "missing": missing})
     else:

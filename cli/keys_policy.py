@@ -188,9 +188,12 @@ def _sign(
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
 
     # A wrong --config must not leave a new policy behind.
-    operator, published = operator_of_fleet(operator, keyring.fleet), False
-    signers, staged = [SigningKey.open(name) for name in keys], owners.next_policy
-    rightful, before = tuf.keys_of(owners.root.signed, tuf.Targets.type), owners.policy
+    operator = operator_of_fleet(operator, keyring.fleet)
+    published = False
+    signers = [SigningKey.open(name) for name in keys]
+    staged = owners.next_policy
+    rightful = tuf.keys_of(owners.root.signed, tuf.Targets.type)
+    before = owners.policy
     for path, key in zip(keys, signers, strict=True):
         if key.id not in rightful and owners.staged(tuf.Root) is None:
             raise ConfigError(

@@ -257,7 +257,9 @@ def revoke_members(
     if hub and hub.identity.certificate.id in names:
         raise ConfigError("an operator cannot revoke itself. Run this command with another operator's --config")
     known = {each.id for each in keyring.members}
-    entries, enrolled, canceled = [], [], []
+    entries = []
+    enrolled = []
+    canceled = []
     for name in names:
         number = None if name in known else number_of(name)
         if number and with_devices:
@@ -287,7 +289,8 @@ def revoke_members(
     live = {each.id for each in keyring.members if not each.revoked}
     notes = [f"{name} was already revoked; see `fleetfed members`." for name in names if name in known - live]
     keyring.revoke(entries, now=unix_ms(), active=fetch_list(operator) if operator else None, devices=by_id)
-    missing, problems = update_trust(keyring, (), now=unix_ms()), []
+    missing = update_trust(keyring, (), now=unix_ms())
+    problems = []
     if signed := keyring.revocations():
         problems.append(deliver_list(operator, signed))
     elif hub is None:

@@ -237,7 +237,8 @@ def build(
 
 
 def _show_built(built: BuiltModel, model_file: Path, as_json: bool) -> None:
-    card, notes = built.card, built.notes
+    card = built.card
+    notes = built.notes
     card_file = model_file.with_suffix(".card")
     facts: dict[str, object] = {
         "model": model_file,
@@ -423,7 +424,8 @@ def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json
 
     with nullcontext(file) if card else imported(file) as path:
         source = read_model(path, card or path.with_suffix(".card"))
-    files, seconds = (source.file, source.encoded_card, source.patch), max(timeout, _PUBLISH_TIMEOUT)
+    files = (source.file, source.encoded_card, source.patch)
+    seconds = max(timeout, _PUBLISH_TIMEOUT)
     _show(connected(config, lambda client: upload_model(client, *files, timeout=seconds), timeout=timeout), as_json)
     with suppress(FleetFedError):  # The model is published, so the command must not fail.
         for warning in ask(config, commands.GetStatus(), timeout=timeout).warnings:

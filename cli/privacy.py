@@ -151,7 +151,8 @@ def plan(
         clip=clip,
         resolution=resolution,
     )
-    found, budgets = planner.plan(config, fleet), planner.compare(config, fleet)
+    found = planner.plan(config, fleet)
+    budgets = planner.compare(config, fleet)
     if as_json:
         output.print_json({**found, "budgets": budgets})
     else:

@@ -130,7 +130,8 @@ def catch_up(
 
     if model and not version:
         raise click.UsageError("--model needs --version. Specify the fleet's latest version.")
-    config, task = _load(config_path), "" if task == DEFAULT else task
+    config = _load(config_path)
+    task = "" if task == DEFAULT else task
     try:
         run_coordinator(config, lambda: CatchUpOnce(config, given={task: Given(version, last, model)}, wait=wait))
         wait = 0

@@ -104,7 +104,8 @@ def _name(row: CostRow) -> object:
 
 
 def _notes(result: CostPage) -> list[str]:
-    prices, total = result.prices, result.total
+    prices = result.prices
+    total = result.total
     notes = [
         (
             f"Rounds {result.first} to {result.last}. Each round's gain is attributed to sites and owners in "

@@ -112,7 +112,8 @@ def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float, result
 
 
 def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Iterator[str]:
-    own, others = store.spending(fleet), store.ledger.in_other_tasks(fleet, store.task)
+    own = store.spending(fleet)
+    others = store.ledger.in_other_tasks(fleet, store.task)
     yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
     released = ReleaseDirectory(config.state / "release", group=config.release.group).current()
     which = f"version {released.version}" if released else "no model yet"

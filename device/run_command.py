@@ -67,7 +67,8 @@ class DeviceProcess:
     """
 
     def __init__(self, *, once: bool, wait: float) -> None:
-        self._once, self._wait = once, wait
+        self._once = once
+        self._wait = wait
         self._runtimes: list[DeviceRuntime] = []
         self._stopping = threading.Event()
         # Threads inherit the mask, so all of them leave the signals to the one that waits for them.
@@ -133,7 +134,8 @@ class DeviceProcess:
                 stores[name] = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
             runtimes: dict[str, DeviceRuntime] = {}
             for name, task in tasks.items():
-                own, software = replace(identity, task=name), software_version("device")
+                own = replace(identity, task=name)
+                software = software_version("device")
                 runtimes[name] = DeviceRuntime(
                     task, own, stores[name], trainers[name], software=software, shared=shared
                 )

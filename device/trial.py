@@ -215,7 +215,8 @@ def make_update(trained: Trained, card: ModelCard) -> PreparedUpdate:
     """Quantize a result on a scale that fits it; raise as `update.prepare`."""
     if not np.isfinite(trained.delta).all():
         raise TrainingDeclinedError(DeclineReason.DIVERGED, "the weights are not finite")
-    at, clips = 0, []
+    at = 0
+    clips = []
     for slot in card.tensors:
         part = trained.delta[at : at + slot.size]
         clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))

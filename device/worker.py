@@ -147,7 +147,8 @@ class TrainingWorker:
         self._failures = 0
         self._failed_work: Work[Any] | None = None
         self._pause = LOOK_AGAIN
-        self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
+        self._attempts = 0
+        self._attempts_per_process = _MIN_ATTEMPTS
         self._errors = 0
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
@@ -304,7 +305,8 @@ class TrainingWorker:
             if isinstance(job, TrainingJob):
                 self._count(job, result)
             if isinstance(result, TrainingDone) or not result.is_fault:
-                self._failures, self._pause = 0, LOOK_AGAIN
+                self._failures = 0
+                self._pause = LOOK_AGAIN
             self._update_first = True
             self._trust_process()
             self._on_result(result)
@@ -316,7 +318,8 @@ class TrainingWorker:
             if data.problem:
                 _log.warning("%s", data, extra={"reason": data.problem})
             else:
-                self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
+                self._attempts = 0
+                self._attempts_per_process = _MIN_ATTEMPTS
                 _log.info("ready: the training data is usable")
             self._on_result(data)
 
@@ -372,11 +375,14 @@ class TrainingWorker:
         """Count an error, or start again after a success. Any other decline shows nothing about the device."""
         before = self.fault
         if isinstance(result, TrainingDone):
-            self._errors, self._repeat_pause = 0, LOOK_AGAIN
-            self._attempts, self._attempts_per_process = 0, _MIN_ATTEMPTS
+            self._errors = 0
+            self._repeat_pause = LOOK_AGAIN
+            self._attempts = 0
+            self._attempts_per_process = _MIN_ATTEMPTS
             self._cancel_repetition()
         elif result.is_fault:
-            self._errors, self._last_error = self._errors + 1, result.detail
+            self._errors = self._errors + 1
+            self._last_error = result.detail
             if self._errors >= MAX_FAILURES:
                 self._renew_process_if_due()
                 self._repeat_later(job)
@@ -438,7 +444,8 @@ class TrainingWorker:
 
     def _try_to_recover(self) -> None:
         """Work for applications during a pause, then repeat the failed work; be ready if the process survives it."""
-        pause, self._pause = self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        pause = self._pause
+        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
         until = time.monotonic() + pause
         while not self._stopping and (left := until - time.monotonic()) > 0:
             self._wake.clear()

@@ -126,7 +126,8 @@ def _make_waiting(config: GatewayConfig, error: UnreadableStateError) -> Service
     from fleetfed.shared.node.waiting import Uplink, WaitingService
 
     identity = Identity.load(config.identity, role=Role.GATEWAY)
-    own, broker = identity.certificate, config.upstream.broker or config.broker
+    own = identity.certificate
+    broker = config.upstream.broker or config.broker
     uplink = Uplink(
         broker.connection(client_id=own.id, identity=config.identity),
         SiteTopics(own.fleet, config.upstream.site).up(MemberKind.GATEWAY, own.id, Verb.STATE),

@@ -115,7 +115,8 @@ class Gateway(Service):
                 f"upstream.site is this gateway's own site ({certificate.site}). Set it to the parent site"
             )
         super().__init__("gateway", certificate, config.state, config.monitoring)
-        self.config, self._identity = config, identity
+        self.config = config
+        self._identity = identity
         self._shared = shared or SharedByTasks(stored_tasks(config.state))
         self.task_names = self._shared.task_names
         self.site = SiteTopics(certificate.fleet, certificate.site)
@@ -256,7 +257,8 @@ class Gateway(Service):
             raise CorruptStateError(
                 f"its round cannot be resumed: {error}", self.config.state / "journal.db"
             ) from error
-        plan, text = rnd.record.plan, "round %d resumes after a restart (%s mode, %s) with %d updates"
+        plan = rnd.record.plan
+        text = "round %d resumes after a restart (%s mode, %s) with %d updates"
         _log.info(text, plan.round, plan.mode, rnd.state, len(rnd.record.accepted))
 
     def make_task(self, name: str) -> Self:
@@ -265,7 +267,9 @@ class Gateway(Service):
         return type(self)(config, replace(self._identity, task=name), self._shared)
 
     def _make_sessions(self, presence: OwnPresence) -> None:
-        config, directory, task = self.config, self.config.identity, self._identity.task
+        config = self.config
+        directory = self.config.identity
+        task = self._identity.task
         below = [self.site.everything_up()]
         above = [self.upstream.broadcast(what) for what in UPSTREAM_BROADCASTS]
         above.append(self.upstream.all_down(MemberKind.GATEWAY, self.id))
@@ -373,7 +377,8 @@ class Gateway(Service):
         """Pass an event to the machine, and count what monitoring needs."""
         if isinstance(event, ev.PresenceArrived) and event.kind is MemberKind.DEVICE:
             members = self.machine.members
-            before, contested = members.state(event.kind, event.member), members.contested(event.kind, event.member)
+            before = members.state(event.kind, event.member)
+            contested = members.contested(event.kind, event.member)
             self.executor.handle(event)
             self.counters.presence(before, members.state(event.kind, event.member))
             if not contested and members.contested(event.kind, event.member):
@@ -558,7 +563,8 @@ class Gateway(Service):
     def status(self) -> dict[str, object]:
         """Return the content of ``status.json``."""
         manifest = self.relay.manifest
-        site, upstream = self._below.meter.snapshot(), self._above.meter.snapshot()
+        site = self._below.meter.snapshot()
+        upstream = self._above.meter.snapshot()
         shared = self._below is self._above
         return {
             "site": self.site.site,
@@ -581,7 +587,8 @@ class Gateway(Service):
         }
 
     def _round_status(self) -> dict[str, object]:
-        machine, rnd = self.machine, self.machine.round
+        machine = self.machine
+        rnd = self.machine.round
         if rnd is None:
             return {
                 "round": machine.last_round,
@@ -602,7 +609,8 @@ class Gateway(Service):
 
     def collect(self) -> Samples:
         """Return the metrics."""
-        samples, manifest = Samples(MetricSource.GATEWAY), self.relay.manifest
+        samples = Samples(MetricSource.GATEWAY)
+        manifest = self.relay.manifest
         common_metrics.add_identity(samples, self.certificate, ready=self.not_ready_reason())
         common_metrics.add_trust(samples, self.trust.status(self.clock()))
         self.counters.add_to(samples, self.connections(), self.rejections)

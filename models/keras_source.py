@@ -69,5 +69,6 @@ def build(source: str, *options: str, y: Any = None) -> BuiltModel:
             _log.warning("building %s printed: %s", source, done.stderr.strip())
         if "error" in said:
             raise ConfigError(said["detail"])
-        data, card = Path(said["model"]).read_bytes(), Path(said["card"]).read_bytes()
+        data = Path(said["model"]).read_bytes()
+        card = Path(said["card"]).read_bytes()
     return BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(said.get("notes", ())))

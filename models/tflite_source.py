@@ -64,7 +64,8 @@ def build(path: Path, **options: Any) -> BuiltModel:
             f"{path}: `{unknown[0]}` applies only to Keras models. A .tflite file's loss follows from its `objective`, "
             "and the file takes the same values as in your application"
         )
-    data, card = read(path), _read_card(path)
+    data = read(path)
+    card = _read_card(path)
     if card is not None:
         card.check_file(data)
     is_trainable = card is not None and card.signatures != INFERENCE

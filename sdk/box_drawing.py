@@ -82,7 +82,8 @@ def _draw_box(picture: Image, box: Array, caption: str, *, is_label: bool) -> No
     """A label is wider than a detection and has its caption above, so that both show where they coincide."""
     from PIL import ImageDraw
 
-    center, half = box[:2], np.abs(box[2:]) / 2
+    center = box[:2]
+    half = np.abs(box[2:]) / 2
     corners = np.nan_to_num([center - half, center + half]).clip(0, 1) * picture.size
     left, top, right, bottom = corners.ravel().tolist()
     color, width, y = (LABEL_COLOR, 4, top - _LINE_HEIGHT) if is_label else (DETECTION_COLOR, 2, bottom)
@@ -103,7 +104,8 @@ def _write(picture: Image, corner: tuple[float, float], caption: str, color: str
 
 def _as_rgb(x: Array, described: Input) -> Array:
     """Undo the pixel rule, and return uint8 of shape (height, width, 3)."""
-    shape, rule = picture_shape(described.shape), described.pixel_rule
+    shape = picture_shape(described.shape)
+    rule = described.pixel_rule
     assert shape is not None
     x = np.moveaxis(x, 0, -1) if shape.channels_first else np.atleast_3d(x)
     black, white = np.array([rule.black, rule.white] if rule and rule.is_known else [x.min(), x.max()])

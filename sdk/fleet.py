@@ -81,7 +81,8 @@ class Fleet:
             ConfigError: The name is invalid, or the model cannot be read.
         """
         first = None if model is None else as_run(model)
-        config, timeout = replace(self._config, task=name), max(self._timeout, _FOR_MODELS)
+        config = replace(self._config, task=name)
+        timeout = max(self._timeout, _FOR_MODELS)
 
         async def add(client: ControlClient) -> None:
             files = contextlib.nullcontext() if first is None else uploaded(client, first.model, first.card.encode())
@@ -145,7 +146,8 @@ class Fleet:
 
         The fleet trains from it. Applications keep their release, unless this is the first trained model.
         """
-        run, timeout = as_run(model), max(self._timeout, _FOR_MODELS)
+        run = as_run(model)
+        timeout = max(self._timeout, _FOR_MODELS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))
         return row.version
 
@@ -257,7 +259,9 @@ async def _follow(
 ) -> list[dict[str, Any]]:
     """Start rounds, and return their rows after the last one."""
     started = await client.ask(commands.StartRounds(settings=table))
-    seen, history, pausing = started.round - (started.state == "collecting"), [], False
+    seen = started.round - (started.state == "collecting")
+    history = []
+    pausing = False
     for warning in started.warnings:
         show(warning)
     if told := "; ".join(cohort_warnings(started.below_cohort)):
@@ -275,7 +279,8 @@ async def _follow(
                 told = str(error)
                 show(f"the coordinator is unreachable: {error}")
             continue
-        seen, over = number, status.state in ("idle", "finished", "paused")
+        seen = number
+        over = status.state in ("idle", "finished", "paused")
         for entry in reversed(entries):
             if entry.purpose != "train":
                 continue

@@ -35,7 +35,8 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     """
     given = _initial_arrays(initial)
     arrays = [np.array(each.numpy() if hasattr(each, "numpy") else each, order="C") for each in given.values()]
-    named, metadata = name_arrays(arrays, _named_variances(list(given.values()))), None
+    named = name_arrays(arrays, _named_variances(list(given.values())))
+    metadata = None
     if list(given) != positions(len(given)):
         metadata = (LABELS, dict(zip(named, given, strict=True)))
         named = dict(zip(given, arrays, strict=True))

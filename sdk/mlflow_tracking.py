@@ -87,14 +87,17 @@ class MLflowCallback(Callback):
 
     def __init__(self, experiment: str = "fleetfed", *, run_name: str = "", tracking_uri: str = "") -> None:
         self._tracker = _Tracker(experiment, tracking_uri or None)
-        self._run_name, self._joins, self._owns = run_name, not tracking_uri, False
+        self._run_name = run_name
+        self._joins = not tracking_uri
+        self._owns = False
         self.run_id = ""
 
     def on_run_begin(self, settings: Mapping[str, Any]) -> None:
         """Begin the MLflow run, and log the settings as its parameters."""
         import mlflow
 
-        client, run = self._tracker.client, mlflow.active_run() if self._joins else None
+        client = self._tracker.client
+        run = mlflow.active_run() if self._joins else None
         self._owns = run is None
         run = run or client.create_run(self._tracker.experiment_id(), run_name=self._run_name or None)
         self.run_id = run.info.run_id
@@ -167,7 +170,9 @@ class MLflowMirror:
     def __init__(self, name: str, connected: Connected, *, tracking_uri: str = "") -> None:
         if not re.fullmatch(r"[\w-]+", name):
             raise ConfigError(f"the name {name!r} must contain only letters, digits, _ and -")
-        self._name, self._connected, self._uri = name, connected, tracking_uri or None
+        self._name = name
+        self._connected = connected
+        self._uri = tracking_uri or None
         extras.require("mlflow", "mlflow", purpose="tracking with MLflow")
 
     def update(self) -> Mirrored:
@@ -186,7 +191,9 @@ class MLflowMirror:
             raise CommandFailedError(f"MLflow failed: {error.message}") from error
 
     def _update(self, tracker: _Tracker) -> Mirrored:
-        client, name, experiment = tracker.client, self._name, tracker.experiment_id()
+        client = tracker.client
+        name = self._name
+        experiment = tracker.experiment_id()
         found = client.search_runs([experiment], f"tags.`{_MIRROR}` = '{name}'")
         run = found[0] if found else client.create_run(experiment, run_name=name, tags={_MIRROR: name})
         rounds = self._copy_rounds(tracker, run.info.run_id, after=int(run.data.tags.get(_ROUND, 0)))
@@ -195,7 +202,9 @@ class MLflowMirror:
         # A version may have been released more than once. Its latest release counts.
         listed = self._connected(lambda fleet: fleet.ask(commands.ListReleases())).releases
         releases = {each.version: each for each in reversed(listed)}
-        numbers, added, lost = dict[str, str](), list[int](), list[int]()
+        numbers = dict[str, str]()
+        added = list[int]()
+        lost = list[int]()
         for version, release in releases.items():
             known = client.search_model_versions(f"name = '{name}' and tags.`{_VERSION}` = '{version}'")
             entry = known[0] if known else self._register(tracker, run.info, release)

@@ -156,7 +156,8 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None, **hints
     if isinstance(model, Run):
         return model
     if isinstance(model, str | Path):
-        source, path = str(model), Path(model)
+        source = str(model)
+        path = Path(model)
         reject_other_formats(source)
         if description.is_description(path):
             described = description.build(path, seed)

@@ -48,7 +48,8 @@ def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:
 def draw_bars(axes: Any, rows: Mapping[str, Mapping[str, float | None]]) -> None:
     """Draw a group of bars for each row, with one bar for each of its metrics."""
     metrics = [name for name in next(iter(rows.values())) if name != "support"]
-    places, width = np.arange(len(rows)), 0.8 / len(metrics)
+    places = np.arange(len(rows))
+    width = 0.8 / len(metrics)
     for index, metric in enumerate(metrics):
         heights = np.array([row[metric] for row in rows.values()], dtype=np.float64)
         axes.bar(places - 0.4 + (index + 0.5) * width, heights, width, label=metric)

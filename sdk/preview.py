@@ -91,7 +91,9 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
 
     model = _open(file, card)
     rng = np.random.default_rng(0)
-    lines, labels, answers = [], [], []
+    lines = []
+    labels = []
+    answers = []
     counts: Counter[int] = Counter()
     for data in parts:
         lines = lines or list(_describe_pictures(card, data))

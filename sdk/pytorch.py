@@ -53,7 +53,8 @@ def from_torch(
     if objective and objective not in known:
         raise ConfigError(f"there is no objective {objective!r}. Use one of: {', '.join(known)}")
     source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
-    batch, chosen = batch_size_of(x) if batch is None else batch, Task(objective) if objective else None
+    batch = batch_size_of(x) if batch is None else batch
+    chosen = Task(objective) if objective else None
     return build(module, source, batch=batch, task=chosen, class_names=class_names, name=name, send_base=send_base)
 
 

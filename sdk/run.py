@@ -190,7 +190,8 @@ class Run:
                 "the run has no best model. It needs a validation set or held-out examples, and a fleet must still "
                 "keep the version (see storage.keep_versions)"
             )
-        model, rounds = self.best_model, self.best_rounds
+        model = self.best_model
+        rounds = self.best_rounds
         return Run(
             model=model,
             card=self.card,
@@ -485,12 +486,14 @@ class Run:
 
     def plot_confusion_matrix(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
         """Plot the result of `confusion_matrix`, and return the Matplotlib axes."""
-        matrix, axes = self.confusion_matrix(x, y), axes or plots.new_axes()
+        matrix = self.confusion_matrix(x, y)
+        axes = axes or plots.new_axes()
         plots.draw_matrix(axes, matrix, self.card.class_names or [str(each) for each in range(len(matrix))])
         return axes
 
     def plot_class_metrics(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
         """Plot the result of `class_metrics` as bars, and return the Matplotlib axes."""
-        rows, axes = self.class_metrics(x, y), axes or plots.new_axes()
+        rows = self.class_metrics(x, y)
+        axes = axes or plots.new_axes()
         plots.draw_bars(axes, rows)
         return axes

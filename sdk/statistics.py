@@ -52,7 +52,8 @@ def of_sources(sources: Sequence[DataSource], *, bins: int = 0, class_names: Seq
 
     def ask(query: StatisticsQuery) -> tuple[int, Sequence[int]]:
         loaded = (dataset.load(replace(each.config, allow_missing=True), arrays=each.arrays) for each in sources)
-        count, total = 0, np.zeros(statistics_words(query), dtype=np.int64)
+        count = 0
+        total = np.zeros(statistics_words(query), dtype=np.int64)
         for each in loaded:
             if words := encode_statistics(query, each):
                 count += 1

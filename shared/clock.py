@@ -55,7 +55,8 @@ class ProcessorMeter:
 
     def take(self) -> int:
         """Return the milliseconds since the last call, or since the process started."""
-        before, self._taken = self._taken, processor_ms()
+        before = self._taken
+        self._taken = processor_ms()
         return self._taken - before
 
 

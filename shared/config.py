@@ -87,7 +87,8 @@ def merge(
         changes: the values that take precedence.
         keep_entries: whether maps, such as labels and tasks, are also merged key by key.
     """
-    given, kinds = {**base, **changes}, _kinds(hint)
+    given = {**base, **changes}
+    kinds = _kinds(hint)
     named = (kind for kind in kinds if (tag := schema.tag_of(kind)) and given.get(tag[0]) == tag[1])
     settings = _settings(next(named, kinds[0]))
     merged = {name: value for name, value in base.items() if name in settings}

@@ -258,7 +258,8 @@ class UnreadableStateError(StorageError):
     """
 
     def __init__(self, message: str, *paths: Path, unknown: str = "") -> None:
-        self.paths, self.unknown = paths, unknown
+        self.paths = paths
+        self.unknown = unknown
         super().__init__(message)
 
     @classmethod

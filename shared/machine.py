@@ -99,7 +99,8 @@ class Machine(ABC, Generic[S, E, A]):
         Raises:
             IllegalTransitionError: the event would lead to a state that may not follow the current one.
         """
-        before, self._event = self._state, type(event).__name__
+        before = self._state
+        self._event = type(event).__name__
         instructions = self._decide(event, now)
         self._recent_events.append(f"{now} {before} --{self._event}--> {self._state}")
         if _log.isEnabledFor(logging.DEBUG):

@@ -107,7 +107,8 @@ def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
 # that a small message costs.
 @cache
 def _decoder(hint: Any, directory: Path | None) -> Decoder:
-    origin, inner = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    inner = typing.get_args(hint)
     if origin is Annotated:
         decode = _decoder(inner[0], directory)
         for bound in inner[1:]:

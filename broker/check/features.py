@@ -32,7 +32,8 @@ class Features:
     """
 
     def __init__(self, client: Client, target: Target) -> None:
-        self._client, self._target = client, target
+        self._client = client
+        self._target = target
         self.no_echo: Rejection | None = None
         self._retains = False
 
@@ -42,7 +43,9 @@ class Features:
 
     async def _echo(self, index: int, size: int, *, retain: bool = False) -> Rejection | None:
         """Publish on a scratch topic and receive the message; a retained one by a later subscription."""
-        client, topic, payload = self._client, self._target.scratch(index), secrets.token_bytes(size)
+        client = self._client
+        topic = self._target.scratch(index)
+        payload = secrets.token_bytes(size)
         async with client.connected():
             if retain:
                 rejection = await client.publish(topic, payload, retain=True) or await client.subscribe(topic)
@@ -61,7 +64,8 @@ class Features:
 
     async def retained(self) -> Finding:
         """Check that a later subscriber gets a retained message."""
-        check, client = "retained messages", self._client
+        check = "retained messages"
+        client = self._client
         if self.no_echo is None:
             rejection = await self._echo(_RETAINED, 16, retain=True)
             self._retains = rejection is None
@@ -84,7 +88,8 @@ class Features:
 
     async def wildcards(self) -> Finding:
         """Check that a subscription with a wildcard gets retained messages too."""
-        check, target = "retained through wildcards", self._target
+        check = "retained through wildcards"
+        target = self._target
         if not self._retains:
             return Finding(check, Result.NOT_TESTED, "no retained message was seen")
         topic = target.site.broadcast(Broadcast.NODE) if self.no_echo else target.scratch(_RETAINED)
@@ -94,7 +99,9 @@ class Features:
 
     async def message_size(self) -> Finding:
         """Check that the largest message of this member's chunk size passes."""
-        check, client, size = "message size", self._client, self._client.config.chunk + FRAME_SIZE
+        check = "message size"
+        client = self._client
+        size = self._client.config.chunk + FRAME_SIZE
         if self.no_echo is None:
             return self._judge(check, await self._echo(_ECHO, size), f"{size} bytes were delivered", _SIZE)
         found = [each for each in ignored_messages(self._target, size).items() if len(each[1]) == size]
@@ -112,14 +119,17 @@ class Features:
 
     async def retained_size(self) -> Finding:
         """Check that a chunk of a model is retained."""
-        check, size = "retained size", self._client.config.chunk
+        check = "retained size"
+        size = self._client.config.chunk
         if self.no_echo or not self._retains:
             return Finding(check, Result.NOT_TESTED, _NO_ECHO if self.no_echo else "no retained message was seen")
         return self._judge(check, await self._echo(_LARGE, size, retain=True), f"{size} bytes were retained", _SIZE)
 
     async def wills(self) -> Finding:
         """Check that a retained will is published when a connection breaks."""
-        check, client, topic = "wills", self._client, self._target.scratch(_WILL)
+        check = "wills"
+        client = self._client
+        topic = self._target.scratch(_WILL)
         if self.no_echo or not self._retains:
             return Finding(
                 check, Result.NOT_TESTED, _NO_ECHO if self.no_echo else "the fleet's wills require retained messages"
@@ -157,7 +167,9 @@ class Features:
 
     async def subscriptions(self) -> Finding:
         """Check that a connection may hold as many subscriptions as any role needs."""
-        check, client, count = "subscriptions", self._client, limits.MAX_SUBSCRIPTIONS
+        check = "subscriptions"
+        client = self._client
+        count = limits.MAX_SUBSCRIPTIONS
         filters = [self._target.scratch(_WILL + 1 + index) for index in range(count)]
         async with client.connected():
             first = await client.subscribe(filters[0])

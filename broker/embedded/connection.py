@@ -84,7 +84,8 @@ class Connection:
         header = await self._read(2)
         while header[-1] & 0x80 and len(header) < 5:
             header += await self._read(1)
-        size, limit = Fields(header[1:]).varint(), self._router.limits.max_packet
+        size = Fields(header[1:]).varint()
+        limit = self._router.limits.max_packet
         if len(header) + size > limit:
             raise PacketError(f"a packet exceeds limits.max_packet ({limit} bytes)", ReasonCode.PACKET_TOO_LARGE)
         return header[0] >> 4, header[0] & 0x0F, await self._read(size)
@@ -120,7 +121,8 @@ class Connection:
     def _publish(self, session: Session, fields: Fields, *, qos: int, retain: bool) -> None:
         if qos > 1:
             raise PacketError(f"QoS {qos} is not supported", ReasonCode.QOS_NOT_SUPPORTED)
-        topic, packet_id = fields.topic(), fields.take(2 if qos else 0)
+        topic = fields.topic()
+        packet_id = fields.take(2 if qos else 0)
         properties = forwarded_properties(fields.properties())
         allowed = self._router.publish(session.client, Message(topic, fields.rest, qos, retain, properties))
         if qos:

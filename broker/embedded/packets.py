@@ -76,7 +76,8 @@ class Fields:
         """Read ``size`` bytes."""
         if size > len(self.rest):
             raise PacketError("the packet is truncated")
-        data, self.rest = self.rest[:size], self.rest[size:]
+        data = self.rest[:size]
+        self.rest = self.rest[size:]
         return data
 
     def varint(self) -> int:
@@ -125,7 +126,8 @@ def parse_connect(body: bytes) -> Connect:
     fields.version5 = version == 5
     keepalive = int.from_bytes(fields.take(2))
     properties = _connect_properties(fields.properties())
-    client_id, will = fields.string(), None
+    client_id = fields.string()
+    will = None
     if flags & _WILL:
         fields.properties()
         will = Message(fields.topic(), fields.binary(), 1 if flags & _WILL_QOS else 0, bool(flags & _WILL_RETAIN))
@@ -184,7 +186,8 @@ def encode_properties(version5: bool, data: bytes = b"") -> bytes:
 
 
 def _with_length(data: bytes) -> bytes:
-    size, digits = len(data), []
+    size = len(data)
+    digits = []
     while size >= 0x80:
         digits.append(size & 0x7F | 0x80)
         size >>= 7

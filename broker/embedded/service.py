@@ -19,7 +19,9 @@ async def run_broker(config: BrokerConfig) -> None:
     Raises:
         ConfigError: The configuration needs Mosquitto, a file is invalid, or the address cannot be bound.
     """
-    broker, stop, loop = EmbeddedBroker(config), asyncio.Event(), asyncio.get_running_loop()
+    broker = EmbeddedBroker(config)
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
     await broker.start()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     loop.add_signal_handler(signal.SIGINT, stop.set)

@@ -32,7 +32,8 @@ class Session:
 
     def attach(self, client: Connect, transport: WriteTransport) -> None:
         """Continue on a new connection, starting with the messages that were not acknowledged."""
-        self.client, self.transport = client, transport
+        self.client = client
+        self.transport = transport
         for packet_id, message in list(self._in_flight.items()):
             self._send_message(message, packet_id, duplicate=True)
         self._send_queued()

@@ -39,7 +39,8 @@ def issue(keyring: Keyring, name: str, role: MemberRole, *, now: int, **fields: 
 def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *, now: int) -> IssuedIdentity:
     """Issue the identity of a site's broker, and record that members reach it at the first of ``hosts``."""
     name = "broker" if site == CLOUD_SITE else f"b-{site}"
-    member, key = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL), now=now), SigningKey.generate()
+    member = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL), now=now)
+    key = SigningKey.generate()
     key.save(keyring.identity_directory(member.id) / KEY_FILE)
     _record(keyring, {site: BrokerEntry(host=hosts[0], port=port, id=member.id, key=key.public.hex())})
     return member
@@ -87,7 +88,8 @@ def make_invitation(
         now: Unix milliseconds.
         inputs: A coordinator's ``model.*`` and ``validation.*`` files, by name.
     """
-    network, ca = Network.load(keyring.directory), (keyring.directory / "tls" / "infra.crt").read_bytes()
+    network = Network.load(keyring.directory)
+    ca = (keyring.directory / "tls" / "infra.crt").read_bytes()
     services = []
     for member in members:
         directory = keyring.identity_directory(member.id)
@@ -144,7 +146,8 @@ def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[
             hub = {"hub": hub_url(_LOCAL, hub_port), "every": 3.0} if site == CLOUD_SITE else {"hub": network.hub}
             return base | hub | {"port": entry.port}
         case MemberRole.GATEWAY:
-            own, above = broker(member.site), broker(member.upstream)
+            own = broker(member.site)
+            above = broker(member.upstream)
             upstream = {"site": member.upstream, **({} if above == own else {"broker": above})}
             return base | {"broker": own, "upstream": upstream}
         case MemberRole.COORDINATOR:

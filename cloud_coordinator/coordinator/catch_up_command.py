@@ -55,7 +55,8 @@ class CatchUpOnce(Runtime):
         if shared is None and (unknown := given.keys() - {"", *self.task_names}):
             self._store.close()
             raise ConfigError(f"the fleet has no task {min(unknown)}. Add a [tasks.NAME] table to coordinator.toml.")
-        self._given, self._wait = given, wait
+        self._given = given
+        self._wait = wait
         self._version, self._last, self._model = given.get(task, Given())
 
     def make_task(self, name: str) -> Self:
@@ -64,13 +65,15 @@ class CatchUpOnce(Runtime):
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
-        coordinator, source = self.coordinator, self._source() if self._version else None
+        coordinator = self.coordinator
+        source = self._source() if self._version else None
         tasks = await super().start()
         if self._last and self._last > coordinator.machine.last_round:
             self.catch_up.report.append(await coordinator.adoption.skip_rounds(self._last))
         if self._version and source:
             coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
-            version, latest = self._version, coordinator.versions.latest
+            version = self._version
+            latest = coordinator.versions.latest
             if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:
                 # Devices allow one step for each version number, and must undo every version that was lost.
                 version += min(max(version - latest.version - 1, 0), MAX_STEPS)
@@ -79,7 +82,9 @@ class CatchUpOnce(Runtime):
         return tasks if coordinator.context.task else [*tasks, self._stop_when_done()]
 
     def _source(self) -> SourceModel:
-        latest, blobs, model = self.coordinator.versions.latest, self.coordinator.context.blobs, self._model
+        latest = self.coordinator.versions.latest
+        blobs = self.coordinator.context.blobs
+        model = self._model
         if model is not None and (model.with_suffix(".card").exists() or latest is None):
             return read_model(model, model.with_suffix(".card"))
         if latest is None or latest.file is None:

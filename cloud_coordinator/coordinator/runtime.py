@@ -255,7 +255,8 @@ class Runtime(Service):
         await self.coordinator.background.idle()
         # A database that has failed must not prevent the goodbye.
         with contextlib.suppress(StorageError):
-            task, shared = self.coordinator.context.task, self._shared.state
+            task = self.coordinator.context.task
+            shared = self._shared.state
             if task and task not in task_names(shared.store, shared.config.tasks):
                 self._json_feed.clear()
             self._publish_json()
@@ -381,7 +382,8 @@ class Runtime(Service):
 
     def status(self) -> dict[str, object]:
         """Return the coordinator's part of ``status.json``."""
-        coordinator, latest = self.coordinator, self.coordinator.versions.latest
+        coordinator = self.coordinator
+        latest = self.coordinator.versions.latest
         return {
             "model_version": 0 if latest is None else latest.version,
             "model_sha256": "" if latest is None else latest.sha256.hex(),
@@ -403,7 +405,8 @@ class Runtime(Service):
 
     def collect(self) -> Samples:
         """Return the metrics."""
-        coordinator, samples = self.coordinator, Samples(MetricSource.COORDINATOR)
+        coordinator = self.coordinator
+        samples = Samples(MetricSource.COORDINATOR)
         add_metrics(samples, coordinator)
         common_metrics.add_identity(samples, self.certificate, ready=self.not_ready_reason())
         common_metrics.add_trust(samples, coordinator.shared.trust.store.status(self._clock()))

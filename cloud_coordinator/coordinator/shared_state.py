@@ -72,8 +72,11 @@ class SharedState:
         clock: Callable[[], int],
         send: Callable[[Outgoing], None],
     ) -> None:
-        self.config, self.identity, self.store = config, identity, store
-        self._clock, self._send = clock, send
+        self.config = config
+        self.identity = identity
+        self.store = store
+        self._clock = clock
+        self._send = send
         self._topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
         self.tasks: list[RunningTask] = []
         self.verifier = identity.verifier()

@@ -56,7 +56,8 @@ class Standby(Service):
         certificate = Identity.load(config.identity, role=Role.COORDINATOR).certificate
         super().__init__("coordinator", certificate, config.state, config.monitoring)
         self.takes_over = False
-        self._config, self._engine = config, engine
+        self._config = config
+        self._engine = engine
         self._problem = self._probed = _CHECKING
         readiness.check_settings(config)
 
@@ -94,9 +95,11 @@ class Standby(Service):
         free = 0
         while free < _FREE_POLLS:
             try:
-                free, problem = free + 1 if await asyncio.to_thread(self._is_free) else 0, self._probed
+                free = free + 1 if await asyncio.to_thread(self._is_free) else 0
+                problem = self._probed
             except SQLAlchemyError as error:
-                free, problem = 0, _describe(error)
+                free = 0
+                problem = _describe(error)
             if problem != self._problem:
                 self._problem = problem
                 self.update_status()

@@ -19,7 +19,8 @@ class DisclosureLimit:
     """
 
     def __init__(self, identity: Identity, store: DeviceStore, trust: DeviceTrust, readiness: ReadinessTracker) -> None:
-        self._fleet, self._inherited = identity.certificate.fleet, identity.spent
+        self._fleet = identity.certificate.fleet
+        self._inherited = identity.spent
         self._store = store
         self._trust = trust
         self._readiness = readiness

@@ -71,7 +71,8 @@ class InstructionExecutor:
         on_declined: Callable[[events.TrainingDeclined], None],
     ) -> None:
         self._config = config
-        self._id, self._fleet = identity.certificate.id, identity.certificate.fleet
+        self._id = identity.certificate.id
+        self._fleet = identity.certificate.fleet
         self._store = store
         self._trust = trust
         self._disclosure = disclosure

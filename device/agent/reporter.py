@@ -124,7 +124,8 @@ class Reporter:
             return mismatch
         if unknown := self._trust.receiver.unknown.reported:
             return TooOldError(unknown).detail
-        node, task = self._trust.receiver.node, self._store.task
+        node = self._trust.receiver.node
+        task = self._store.task
         if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
             return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
         if self._trust.status()["stale"]:
@@ -135,7 +136,9 @@ class Reporter:
 
     def write_status(self) -> None:
         """Write ``status.json`` now."""
-        models, machine, trust = self._store.models, self._executor.machine, self._trust
+        models = self._store.models
+        machine = self._executor.machine
+        trust = self._trust
         facts = {
             "state": "stopped" if self.stopped or self.failure else str(machine.state),
             "not_ready_reason": self.not_ready_reason(),

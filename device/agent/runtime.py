@@ -236,7 +236,8 @@ class DeviceRuntime:
         self._idle_watch: IdleWatch | None = None
 
     def _make_session(self, open_session: Callable[..., DeviceSession]) -> DeviceSession:
-        config, topics = self._config, self._topics
+        config = self._config
+        topics = self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
         return open_session(
             # A kept session would queue the bulletin and patch of every round that the device misses.
@@ -401,7 +402,8 @@ class DeviceRuntime:
 
     def _is_done(self) -> bool:
         """Return whether a device that runs once exits now."""
-        watch, now = self._idle_watch, steady_ms()
+        watch = self._idle_watch
+        now = steady_ms()
         if watch is None:
             return False
         workload = Workload.NONE
@@ -428,7 +430,8 @@ class DeviceRuntime:
         return min((each for each in deadlines if each is not None), default=None)
 
     def _fire_timers(self) -> None:
-        deadline, now = self.next_deadline(), self._clock()
+        deadline = self.next_deadline()
+        now = self._clock()
         if deadline is not None and deadline <= now:
             if self._link_watch.take_progress():
                 self._executor.handle(events.LinkBusy())
@@ -494,7 +497,8 @@ class DeviceRuntime:
             self._on_message(*each, retained=retained)
         if missing := self._receiver.take_missing():
             self._session.subscribe(*map(self._topics.broadcast, missing))
-        before, self._presence.node_serial = self._presence.node_serial, self._receiver.node_serial
+        before = self._presence.node_serial
+        self._presence.node_serial = self._receiver.node_serial
         if before and not self._presence.node_serial:
             self._announcer.announce()
 

@@ -32,7 +32,8 @@ class SharedByTasks:
         self._clocks: list[Callable[[], int]] = []
         self._listeners: list[Callable[[CertificateRenewed], None]] = []
         self._lock = threading.Lock()
-        self._is_started, self._left = False, 0
+        self._is_started = False
+        self._left = 0
         self.renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
 
     def join(self, clock: Callable[[], int], on_renewed: Callable[[CertificateRenewed], None]) -> None:

@@ -27,7 +27,8 @@ def renew_device(options: argparse.Namespace) -> int:
     """Renew the certificate if that is due; return the exit code."""
     if options.response is not None:
         return _accept_file(options)
-    certificate, now = Identity.load(options.identity, role=Role.DEVICE).certificate, unix_ms()
+    certificate = Identity.load(options.identity, role=Role.DEVICE).certificate
+    now = unix_ms()
     if not options.force and options.request is None and now < due(certificate):
         hours = (due(certificate) - now) // 3_600_000
         print(f"{certificate.id}: renewal is due in {hours // 24} days {hours % 24} hours")

@@ -169,7 +169,8 @@ def _pending(directory: Path) -> EnrollRequest | None:
 
 def _keys(directory: Path) -> tuple[SigningKey, bytes]:
     """Return the signing key and the seed of the TLS key; make them if they are missing."""
-    path, tls_path = directory / KEY_FILE, directory / TLS_DIRECTORY / "key.pem"
+    path = directory / KEY_FILE
+    tls_path = directory / TLS_DIRECTORY / "key.pem"
     if not path.exists():
         SigningKey.generate().save(path)
     if not tls_path.exists():
@@ -244,7 +245,9 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     if invitation is not None and pins != (invitation.ca, invitation.root):
         raise RemoteProtocolError(RejectReason.WRONG_FLEET, "the response has another CA or root than the invitation")
     before = None
-    spent, root, bundle = answer.spent, answer.root, answer.bundle
+    spent = answer.spent
+    root = answer.root
+    bundle = answer.bundle
     if (directory / FLEET_FILE).exists():
         before = Identity.load(directory)
         if (before.authority_key, before.certificate.id) != (answer.authority, certificate.id):
@@ -252,7 +255,9 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
                 RejectReason.BAD_CERTIFICATE, "the response is from a different authority or for a different device"
             )
         # A stolen hub must not change these, because its successor could not undo that.
-        spent, root, bundle = before.spent, before.root, before.bundle
+        spent = before.spent
+        root = before.root
+        bundle = before.bundle
     else:
         write_atomic(directory / TLS_DIRECTORY / "ca.pem", answer.tls_authorities)
     _check_tls(directory, answer.tls_certificate)

@@ -43,7 +43,8 @@ class InvitedDevice:
         check: Callable[[Path], object] | None = None,
     ) -> None:
         self._identity, self._staged = identity, identity.with_name(f"{identity.name}.new")
-        self._invitation, self._seal = invitation, seal
+        self._invitation = invitation
+        self._seal = seal
         self._check = check
         self._config = EnrollmentConfig(url=invitation.hub, hardware=hardware, name=safe_name(name))
 
@@ -58,7 +59,8 @@ class InvitedDevice:
             self._activate()
             return
         ca = fetch_ca(self._invitation.hub, self._invitation.ca, via=via)
-        request, ca_file = self.request(), self._staged / TLS_DIRECTORY / "ca.pem"
+        request = self.request()
+        ca_file = self._staged / TLS_DIRECTORY / "ca.pem"
         write_atomic(ca_file, ca)
         try:
             self.accept(send(self._invitation.hub, Purpose.ENROLL, request, ca=ca_file, via=via))

@@ -102,7 +102,8 @@ class Renewal:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            is_early, wait = self._doubted.is_set(), self.step()
+            is_early = self._doubted.is_set()
+            wait = self.step()
             # A doubt does not shorten the pause after a request, so that a flapping link cannot flood the service.
             (self._stopped if is_early or self._failures else self._doubted).wait(wait)
 
@@ -114,7 +115,8 @@ class Renewal:
 
         try:
             before = Identity.load(self._directory)
-            certificate, now = before.certificate, self._clock()
+            certificate = before.certificate
+            now = self._clock()
             # The file's time is that of the last answer, and survives a power cut.
             is_recent = abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in
             if now < due(certificate) and is_recent and not self._doubted.is_set():

@@ -141,7 +141,9 @@ class TrainingFunction:
         )
         if call.action is Action.EVALUATE:
             found = evaluate_model(trainer, task)
-            examples, score, loss = int(found.examples), float(found.score), float(found.loss)
+            examples = int(found.examples)
+            score = float(found.score)
+            loss = float(found.loss)
             return Reply(figures=Figures(holdout_examples=examples, holdout_score=score, holdout_loss=loss))
         trained = trainer.train(task)
         numbers: dict[str, Any] = {each.name: _plain(getattr(trained, each.name)) for each in fields(Figures)}

@@ -145,7 +145,8 @@ class DeviceReceiver:
     @property
     def node_serial(self) -> int:
         """The serial number of the certificate in the gateway's last signed message; 0 for none or an outdated one."""
-        node, header = self.node, self._node_header
+        node = self.node
+        header = self._node_header
         # An extended certificate keeps its serial number, so only its expiry shows the change.
         if node and header and node.serial == self._node_serial and node.until > (claimed_end(header.certificate) or 0):
             return 0
@@ -261,7 +262,8 @@ class DeviceReceiver:
             self.unknown.in_plan = ""
         except TooOldError as error:
             # A body is decoded only after its signature was verified.
-            plan, verdict = read_outline(payload), PlanVerdict(reason=error.reason, detail=error.detail)
+            plan = read_outline(payload)
+            verdict = PlanVerdict(reason=error.reason, detail=error.detail)
             self.unknown.in_plan = error.unknown
         if not plan.opened <= plan.deadline <= plan.expires:
             raise RemoteProtocolError(
@@ -300,7 +302,8 @@ class DeviceReceiver:
 
     def check_plan(self, signed: SignedPlan, now: int) -> PlanVerdict:
         """Check a verified plan against the fleet's policy and the owner's, and the keys that it names."""
-        own, floor = self.own_policy, self.floor
+        own = self.own_policy
+        floor = self.floor
         try:
             if self.is_revoked:
                 detail = f"the certificate of {self.certificate.id} is revoked. Run `fleetfed join --replace`"
@@ -334,4 +337,5 @@ class DeviceReceiver:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"received {what} from a gateway at a different site ({certificate.site})"
             )
-        self._node_serial, self._node_header = certificate.serial, header
+        self._node_serial = certificate.serial
+        self._node_header = header

@@ -181,7 +181,8 @@ class ModelSync:
         Raises:
             RemoteProtocolError: the manifest must not be followed.
         """
-        version, floor = manifest.version, self._store.floor
+        version = manifest.version
+        floor = self._store.floor
         if version < floor:
             raise RemoteProtocolError(RejectReason.REPLAYED, f"the manifest is older than version {floor}")
         for known in (*self._store.models[:1], self._manifest):
@@ -222,7 +223,8 @@ class ModelSync:
             if model.card != manifest.card.digest:
                 continue
             if model.sha256 == manifest.sha256:
-                self._base, self._chain = model, ()
+                self._base = model
+                self._chain = ()
                 return
             chain = _chain(manifest, model.sha256)
             if chain and _size(chain) < best:
@@ -264,7 +266,8 @@ class ModelSync:
         wanted = self._release
         if wanted is None or (unless is not None and (unless.file, unless.card) == (wanted.file, wanted.card)):
             return
-        self._release, self.unknown_in_release = None, ""
+        self._release = None
+        self.unknown_in_release = ""
         # Otherwise the download is that of a version, whose installation deletes the chunks.
         if self._manifest is None:
             self._end_fetching()
@@ -286,7 +289,8 @@ class ModelSync:
             self._retry_at = now + self._pause
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
             return None
-        self._release, self.unknown_in_release = None, ""
+        self._release = None
+        self.unknown_in_release = ""
         self._end_fetching()
         self._collect()
         return ModelInstalled(self._store.models)

@@ -90,7 +90,8 @@ class DeviceTrust:
 
     def take_changes(self) -> set[TrustChange]:
         """Return the changes since the last call. Call this after each message, even a rejected one."""
-        changes, self._changes = self._changes, set()
+        changes = self._changes
+        self._changes = set()
         return changes
 
     def status(self) -> TrustFacts:

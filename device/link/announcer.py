@@ -77,7 +77,8 @@ class Announcer:
     def report_failure(self, reason: str, round_: int) -> None:
         """Announce that the training process failed in a round."""
         self._updates_since_failure = 0
-        self._presence.failure, self._presence.failure_round = reason, round_
+        self._presence.failure = reason
+        self._presence.failure_round = round_
         self.announce()
 
     def on_update_made(self) -> None:

@@ -53,7 +53,8 @@ class Uploader:
         """Publish an update in chunks, from the byte ``start`` on, in place of the update that is being sent."""
         if not self._sender.online:
             return
-        self._message_id, self._asked = message_id, False
+        self._message_id = message_id
+        self._asked = False
         self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk)[start // self._chunk :])
         self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
         if self._may_be_slow and len(message) > limits.SHORT_MESSAGE:
@@ -71,7 +72,8 @@ class Uploader:
         if not pending:
             self._sender.send(Verb.UPDATE, inquiry(message))
         elif self._sender.online and not (self._asked and self._unconfirmed):
-            self._message_id, self._asked = message_id, True
+            self._message_id = message_id
+            self._asked = True
             self._waiting_chunks.append(inquiry(message))
             self._fill_window()
 
@@ -93,14 +95,16 @@ class Uploader:
 
     def on_publish_done(self, event: PublishDone) -> None:
         """Continue after the broker acknowledged or rejected a message."""
-        size, progress = self._unconfirmed.pop(event.token, None), self._progress
+        size = self._unconfirmed.pop(event.token, None)
+        progress = self._progress
         self._fill_window()
         if size is None or progress is None:
             return
         if progress.advance(size, self._clock()):
             self._on_progress(progress)
         if not self._unconfirmed:
-            self._may_be_slow, self._progress = progress.elapsed >= LONG, None
+            self._may_be_slow = progress.elapsed >= LONG
+            self._progress = None
             self._on_progress(None)
 
     def _fill_window(self) -> None:

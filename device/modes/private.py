@@ -62,7 +62,8 @@ class DifferentialPrivacy(PrivacyRules):
 
     def _bounds(self, floor: PrivacyFloor | None) -> tuple[int, int]:
         """Return the maximum participations and minimum separation in rounds that both plan and policy allow."""
-        most, apart = self._privacy.max_participations, self._privacy.min_separation
+        most = self._privacy.max_participations
+        apart = self._privacy.min_separation
         if floor is None:
             return most, apart
         return min(most, floor.max_participations), max(apart, floor.min_separation)
@@ -122,7 +123,10 @@ class DifferentialPrivacy(PrivacyRules):
 
     def quantize(self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator) -> QuantizedUpdate:
         """Bound the norm of the update, add the device's share of the noise, and omit all reports but the counts."""
-        ring, grid, vector, beyond = scheme.ring, scheme.grid, scheme.sketch(trained.delta), False
+        ring = scheme.ring
+        grid = scheme.grid
+        vector = scheme.sketch(trained.delta)
+        beyond = False
         if (query := self._plan.counts) is not None:
             norm = unrounded_norm(self._privacy.clip, grid.dimension) * grid.clips[0] / grid.limit
             vector, beyond = append_counts(vector, query, trained.counts, norm=norm)

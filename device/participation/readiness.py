@@ -84,7 +84,8 @@ class Hardware:
     """
 
     def __init__(self, root: Path = Path("/")) -> None:
-        self._sys, self._proc = root / "sys/class", root / "proc"
+        self._sys = root / "sys/class"
+        self._proc = root / "proc"
         self._last: tuple[float, float, float] | None = None
 
     def battery(self) -> float | None:
@@ -116,7 +117,8 @@ class Hardware:
         if self._last is None:
             self._last = self._processor_time()
             time.sleep(_FIRST_LOOK)
-        before, self._last = self._last, self._processor_time()
+        before = self._last
+        self._last = self._processor_time()
         busy, whole, own = (new - old for new, old in zip(self._last, before, strict=True))
         return min(max((busy - own) / whole, 0.0), 1.0) if whole > 0 else 0.0
 
@@ -231,7 +233,8 @@ class Conditions:
             yield Condition.FEW_NEW_EXAMPLES, self._check_examples
 
     def _check_power(self) -> None:
-        charge, wanted = self._hardware.battery(), self._config.power
+        charge = self._hardware.battery()
+        wanted = self._config.power
         if charge is None:
             return
         if isinstance(wanted, PowerSource):
@@ -353,7 +356,8 @@ class Watcher:
     def look(self) -> None:
         """Check once; a change counts if the check before found the same."""
         found = self._check()
-        agreed, self._last = found.missing == self._last.missing, found
+        agreed = found.missing == self._last.missing
+        self._last = found
         if agreed and found.missing != self._current.missing:
             self._current = found
             self._on_change(found)
@@ -388,7 +392,8 @@ class ReadinessTracker:
 
     def check_consent(self) -> bool:
         """Read the owner's decision; return whether `paused` has changed."""
-        config, before = self._config, self.paused
+        config = self._config
+        before = self.paused
         self.paused = why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
         return self.paused != before
 

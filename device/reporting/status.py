@@ -155,7 +155,8 @@ class StatusFile:
     def record_result(self, answer: Answer) -> str:
         """Record whether a version counts an accepted update; return that as text."""
         if answer.version:
-            purpose, version = self._row(answer.round).get("purpose", "train"), f"version {answer.version}"
+            purpose = self._row(answer.round).get("purpose", "train")
+            version = f"version {answer.version}"
             where = {"train": version, "evaluate": f"the evaluation of {version}"}.get(purpose, f"the {purpose}")
             text = f"counted in {where}"
         elif answer.outcome is AnswerOutcome.VOID:

@@ -236,7 +236,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     # --- The plan arrives ---------------------------------------------------------------------------------------------
 
     def _on_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
-        current, round_ = self._plan, signed.plan.round
+        current = self._plan
+        round_ = signed.plan.round
         if round_ <= self._last_ended_round:
             return []
         if current is not None and current.hash == signed.hash:
@@ -318,7 +319,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     # --- The plan waits for cosignature and model ---------------------------------------------------------------------
 
     def _on_cosign(self, event: CosignArrived, now: int) -> list[Instruction]:
-        plan, answer, round_ = self._plan, self.answer, event.round
+        plan = self._plan
+        answer = self.answer
+        round_ = event.round
         if plan is not None and event.plan == plan.hash and round_ != plan.plan.round:
             detail = f"the plan for round {plan.plan.round} was cosigned for round {round_}"
             return [CountRejection(RejectReason.WRONG_ROUND, detail)]
@@ -394,8 +397,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return self.state is DeviceState.TRAINING and self._plan is not None and self._plan.hash == signed.hash
 
     def _on_trained(self, event: TrainingDone, now: int) -> list[Instruction]:
-        signed, verdict = event.plan, event.verdict
-        self._verdict, self._training_done = verdict, now
+        signed = event.plan
+        verdict = event.verdict
+        self._verdict = verdict
+        self._training_done = now
         declined = self._reason_to_decline(signed)
         if declined is not None:
             return [*self._count_policy_rejection(signed.plan), *self._decline(signed, *declined)]
@@ -445,7 +450,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             self.state is not DeviceState.SENDING and now >= answer.expires
         ):
             return asked
-        self._resend_at, self._resend_interval = now + FIRST_RESEND, FIRST_RESEND
+        self._resend_at = now + FIRST_RESEND
+        self._resend_interval = FIRST_RESEND
         whole = first or answer.size <= limits.SHORT_MESSAGE
         return [*asked, SendAnswer(answer) if whole else AskForReceipt(answer)]
 
@@ -530,7 +536,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return self._end_current_plan(now) if self._latest_round <= end.round else []
 
     def _on_results(self, results: Results) -> list[Instruction]:
-        broadcast, self._results = self._results, results
+        broadcast = self._results
+        self._results = results
         out = self._record_results()
         if results.about:
             # An answer to this device may be older than the last broadcast.
@@ -565,7 +572,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     def _with_result(self, answer: Answer) -> Answer | None:
         """Return an accepted update with its result; None if that is not known yet."""
-        result, rounds = self._results.of(answer.plan), self._results.rounds
+        result = self._results.of(answer.plan)
+        rounds = self._results.rounds
         if result is not None:
             reason = result.reason_against(answer.message_id)
             if result.abridged and not reason and self._results.about != short_id(answer.message_id):

@@ -44,7 +44,9 @@ class Demand:
     @classmethod
     def of(cls, name: str, windows: Iterable[Window]) -> Demand:
         """Return the demand of the released model and of the one in training."""
-        periods, ranges, spans = [], [], []
+        periods = []
+        ranges = []
+        spans = []
         for series, rows in windows:
             if name in series.names:
                 channel = series.channels[series.names.index(name)]
@@ -69,7 +71,8 @@ class Buffer:
         self._unsaved: dict[int, tuple[float, float]] = {}
         self._saved = np.empty(0, READING) if stored is None else stored
         self._recent: dict[int, tuple[float, float]] = {}
-        self._allowance, self._refilled = float(BURST), 0.0
+        self._allowance = float(BURST)
+        self._refilled = 0.0
 
     def add(self, time: float, value: float, now: float) -> bool:
         """Keep a reading, and return whether that takes more memory. Times are Unix seconds.
@@ -90,7 +93,8 @@ class Buffer:
 
     def _spend(self, now: float) -> None:
         refill = max(now - self._refilled, 0) * max(2 / self._demand.period, _SLOWEST_REFILL)
-        self._allowance, self._refilled = min(self._allowance + refill, BURST), now
+        self._allowance = min(self._allowance + refill, BURST)
+        self._refilled = now
         if self._allowance < 1:
             raise SkippedError(Cause.FLOOD)
         self._allowance -= 1
@@ -101,7 +105,8 @@ class Buffer:
 
     def take_unsaved(self) -> Array:
         """Return `unsaved`, and treat those readings as stored."""
-        taken, self._unsaved = self.unsaved(), {}
+        taken = self.unsaved()
+        self._unsaved = {}
         return taken
 
     def recent(self, now: float) -> Array:

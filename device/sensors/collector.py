@@ -85,14 +85,18 @@ class Collector:
         self, config: SensorConfig, store: ReadingStore, label_topic: str, now: float, relay: LabelRelay | None = None
     ) -> None:
         self._relay = relay
-        self._config, self._store, self._label_topic = config, store, label_topic
+        self._config = config
+        self._store = store
+        self._label_topic = label_topic
         self._decoder = Decoder(config)
         self.skipped = self._decoder.skipped
         self.machines: dict[str, Machine] = {}
         self.classes: tuple[str, ...] = ()
         self.has_news = self._has_unsaved_news = False
         self._unsaved = 0
-        self._saved_at, self._pause, self._forgot_at = now, _FIRST_PAUSE, 0.0
+        self._saved_at = now
+        self._pause = _FIRST_PAUSE
+        self._forgot_at = 0.0
         self._clock = store.read_clock(now)
         for name, state in store.machines().items():
             if bool(name) == config.has_wildcard:
@@ -106,7 +110,8 @@ class Collector:
         monitor = Monitor(name, state, self._store.open_alarm(name), self._store.serial(name))
         days = EarlierDays(self._store, name, self._config.keep_seconds)
         self.machines[name] = Machine(monitor=monitor, buffers=buffers, days=days, labels=labels)
-        self._has_unsaved_news, self._pause = True, _FIRST_PAUSE
+        self._has_unsaved_news = True
+        self._pause = _FIRST_PAUSE
 
     def use(self, windows: Sequence[Window], now: float) -> None:
         """Collect for these models. Their first windows come from the store, so results have no gap."""
@@ -242,7 +247,9 @@ class Collector:
             readings = {channel: buffer.take_unsaved() for channel, buffer in machine.buffers.items()}
             filled = {channel: each for channel, each in readings.items() if len(each)}
             changes[name] = Changes(filled, machine.unsaved, machine.monitor.encode(), machine.monitor.serial)
-        count, self._unsaved, self._saved_at = self._unsaved, 0, now
+        count = self._unsaved
+        self._unsaved = 0
+        self._saved_at = now
         has_news = self._has_unsaved_news and count > 0
         if has_news:
             self._has_unsaved_news = False

@@ -106,7 +106,8 @@ class Decoder:
         return unselected
 
     def _reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
-        source, demand = self._config.channels[name], self.demands[name]
+        source = self._config.channels[name]
+        demand = self.demands[name]
         # Without a `field`, the value is bare or has the channel's name.
         field = source.field or (name if isinstance(document, dict) else "")
         sender = self._unselected(name, document, field)

@@ -29,7 +29,9 @@ class EarlierDays:
     """
 
     def __init__(self, store: ReadingStore, machine: str, keep_seconds: float) -> None:
-        self._store, self._machine, self._keep_seconds = store, machine, keep_seconds
+        self._store = store
+        self._machine = machine
+        self._keep_seconds = keep_seconds
         self._series: Series | None = None
         self._rows = range(0)
         self._block: Array = np.empty(0)

@@ -54,7 +54,9 @@ class SensorLink:
         will: WillMessage | None = None,
     ) -> None:
         self._config = connection_config(broker, client_id)
-        self._filters, self._on_message, self._will = sorted(set(filters)), on_message, will
+        self._filters = sorted(set(filters))
+        self._on_message = on_message
+        self._will = will
         self._version = VersionChoice(self._config)
         self._unsent: dict[str, bytes] = {}
         self._has_unsent = asyncio.Event()
@@ -143,7 +145,8 @@ class SensorLink:
     async def _send_until_lost(self, connection: BrokerConnection) -> None:
         while not connection.lost.done():
             self._has_unsent.clear()
-            unsent, self._unsent = self._unsent, {}
+            unsent = self._unsent
+            self._unsent = {}
             sends = [connection.publish(topic, payload, qos=1, retain=True) for topic, payload in unsent.items()]
             for outcome in await asyncio.gather(*sends, return_exceptions=True):
                 if isinstance(outcome, PublishRejectedError):

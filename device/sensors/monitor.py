@@ -128,7 +128,8 @@ class Monitor:
 
     def take_alarms(self) -> list[Stretch]:
         """Return the stretches that have changed since the last call. That of an open alarm has no end."""
-        taken, self._unsaved = self._unsaved, {}
+        taken = self._unsaved
+        self._unsaved = {}
         return list(taken.values())
 
     def on_label(self, label: Stretch) -> None:
@@ -176,7 +177,8 @@ class Monitor:
         return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
 
     def _find_stuck(self, row: Array, series: Series, entry: Mapping[str, Any] | None) -> tuple[str, ...]:
-        state, stuck = self._state, []
+        state = self._state
+        stuck = []
         limits = entry["stuck_after"] if entry else [0] * len(row)
         for name, value, limit in zip(series.names, row.tolist(), limits, strict=True):
             if value == state.values.get(name):

@@ -41,7 +41,8 @@ class Senders:
         if len(self._latest) > _MAX_REMEMBERED:
             del self._latest[next(iter(self._latest))]
         if changed := [path for path, text in sender.items() if latest.names.get(hash(path)) not in (None, hash(text))]:
-            self.fields, latest.changed_at = changed, now
+            self.fields = changed
+            latest.changed_at = now
         if sender:
             latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MAX_FIELDS]}
 
@@ -53,5 +54,6 @@ class Senders:
         """Remember a reading, and return whether the previous one had another value for the same time."""
         latest = self._latest.get(machine, _Latest({}))
         if time != latest.time:
-            latest.time, latest.value = time, value
+            latest.time = time
+            latest.value = value
         return value != latest.value

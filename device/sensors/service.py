@@ -76,7 +76,9 @@ class SensorService:
     ) -> None:
         config = self._config = setup.sensors
         assert config.broker is not None
-        self._topics, self._release, self._on_news = setup.topics, setup.release, on_news
+        self._topics = setup.topics
+        self._release = setup.release
+        self._on_news = on_news
         label_topic = setup.topics.label("+" if config.has_wildcard else "")
         relay = LabelRelay(setup.store, setup.same_machines, setup.abandoned)
         self._collector = Collector(config, store, label_topic, time.time(), relay)
@@ -100,7 +102,8 @@ class SensorService:
         self._silence_at = -math.inf
         self._last_time = 0.0
         self._published: set[str] = set()
-        self._status, self._status_at = SensorStatus(online=False), 0.0
+        self._status = SensorStatus(online=False)
+        self._status_at = 0.0
 
     async def run(self, keeps_running: Callable[[], bool]) -> None:
         """Run until ``keeps_running`` returns false. It is called at least once a second."""
@@ -186,7 +189,8 @@ class SensorService:
             problems.append("the released model describes no channels. Publish a model from a description")
         status = SensorStatus(online=True, problem=next(filter(None, problems), None), skipped=skipped)
         if status != self._status:
-            self._status, self._status_at = status, now
+            self._status = status
+            self._status_at = now
             self._link.publish(self._topics.status, messages.encode(status))
 
     def _report_health(self, now: float) -> None:

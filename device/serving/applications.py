@@ -61,7 +61,8 @@ def choose(
     if release is None or not store.models:
         return None
     model = model_of(release)
-    path, current = store.model_path(model), directory.current()
+    path = store.model_path(model)
+    current = directory.current()
     is_here = store.has_files(model)
     # A replayed manifest names an older decision.
     if (reuse or is_here) and directory.decided() > release.decided:

@@ -72,7 +72,8 @@ def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
     if "machines" not in new:
         is_better = "machines" in old or _is_better_threshold(old.get("anomaly"), new.get("anomaly"))
         return dict(new) if is_better else None
-    known, chosen = old.get("machines", {}), {}
+    known = old.get("machines", {})
+    chosen = {}
     for name, machine in new["machines"].items():
         chosen[name] = machine if _is_better_machine(known.get(name), machine) else known[name]
     if chosen == old.get("machines"):

@@ -201,7 +201,8 @@ class CurrentModel:
         stamp = self._stamp()
         if stamp is not None and stamp != self._seen:
             try:
-                self._loaded, self._problem = self._load(), ""
+                self._loaded = self._load()
+                self._problem = ""
             except ConfigError as error:
                 self._problem = str(error)
                 if self._loaded is None:

@@ -164,7 +164,8 @@ class ReleaseDirectory:
         staging = self._versions / _NEW
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
-        after, disk = Released(staging, about), Disk()
+        after = Released(staging, about)
+        disk = Disk()
         _link(model, after.fleet_model)
         if derived:
             disk.write(after.model, derived)

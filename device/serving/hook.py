@@ -100,7 +100,8 @@ class ModelCommand:
     def _follow(self, child: int, reading: int) -> tuple[int, bytes]:
         """Read the output of a process until it ends or its time is up; return its exit status and its last output."""
         deadline = time.monotonic() + self._seconds
-        output, open_ = b"", True
+        output = b""
+        open_ = True
         while True:
             ended, status = os.waitpid(child, os.WNOHANG)
             # After its end, all output is in the pipe and is read without waiting. It may close its output before.

@@ -67,7 +67,8 @@ class LoadedModel:
         """Return the detections in one picture, or a list of them for a batch."""
         if "objects" not in self.about:
             raise ConfigError(f"detect() needs an object detector, but {self.about['name']} is not one. Use predict()")
-        objects, outputs = Objects(**self.about["objects"]), self.predict(picture)
+        objects = Objects(**self.about["objects"])
+        outputs = self.predict(picture)
         if outputs.ndim == 2:
             return detections.detect(outputs, objects, min_score)
         return [detections.detect(each, objects, min_score) for each in outputs]
@@ -161,7 +162,9 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
     Raises:
         ConfigError: shape or values do not fit.
     """
-    array, shape, dtype = np.asarray(value), tuple(wanted["shape"]), np.dtype(wanted["dtype"])
+    array = np.asarray(value)
+    shape = tuple(wanted["shape"])
+    dtype = np.dtype(wanted["dtype"])
     if array.shape[-len(shape) :] != shape or array.ndim > len(shape) + 1 or not array.size:
         raise ConfigError(
             f"{wanted['name']} has shape {array.shape}, but this model takes {shape}, or a batch of shape "

@@ -153,7 +153,8 @@ class Releases:
             interrupted: returns whether to stop.
             decision: the fleet's release of this version.
         """
-        self._settled, self._held_back = False, None
+        self._settled = False
+        self._held_back = None
         before = self.directory.current()
         version = before.version if before else 0
         is_new = before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex())
@@ -171,16 +172,19 @@ class Releases:
             except InterruptedCheckError:
                 return False
             except (HeldBackError, OSError) as error:
-                reason, detail = HeldBack.NOT_STORED, str(error)
+                reason = HeldBack.NOT_STORED
+                detail = str(error)
                 if isinstance(error, HeldBackError):
-                    reason, detail = error.reason, error.detail
+                    reason = error.reason
+                    detail = error.detail
                 # Without its file, this version was replaced by newer ones meanwhile; the next check is for them.
                 if path.exists():
                     self._hold_back(model, version, reason, detail)
                 return self.recalibrate(interrupted)
             version = model.version
             _log.info("model version %d is released to applications: %s", version, before.model)
-        done, personal = True, ""
+        done = True
+        personal = ""
         try:
             before = before if is_new else self._recalibrate(before, card, interrupted)
             before, personal = self._personalize(before, card, interrupted)

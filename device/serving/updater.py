@@ -48,7 +48,8 @@ class ApplicationUpdater:
         self._choose = partial(choose, device=device, site=site, labels=labels)
         self._release_for = partial(release_for, device=device, site=site, labels=labels)
         self._scheduled: Choice | None = None
-        self._retry_at, self._pause = 0, FIRST_PAUSE
+        self._retry_at = 0
+        self._pause = FIRST_PAUSE
 
     def next_deadline(self) -> int | None:
         """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
@@ -56,7 +57,8 @@ class ApplicationUpdater:
 
     def retry_soon(self, now: int) -> None:
         """Start again with short pauses, because the device's data has changed."""
-        self._retry_at, self._pause = min(self._retry_at, now + FIRST_PAUSE), FIRST_PAUSE
+        self._retry_at = min(self._retry_at, now + FIRST_PAUSE)
+        self._pause = FIRST_PAUSE
 
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first; return an event if that is done at once.
@@ -84,7 +86,8 @@ class ApplicationUpdater:
         if choice == self._scheduled and self._releases.is_settled:
             return None
         if choice != self._scheduled:
-            self._retry_at, self._pause = now + FIRST_PAUSE, FIRST_PAUSE
+            self._retry_at = now + FIRST_PAUSE
+            self._pause = FIRST_PAUSE
         self._scheduled = choice
         self._worker.when_idle(
             partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)

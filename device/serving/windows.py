@@ -23,7 +23,8 @@ class Windows:
     """
 
     def __init__(self, size: int, step: int | None = None) -> None:
-        self._size, self._step = size, size if step is None else step
+        self._size = size
+        self._step = size if step is None else step
         if self._size < 1 or self._step < 1:
             raise ConfigError(f"a window's size and step must be at least 1, got {self._size} and {self._step}")
         self.reset()

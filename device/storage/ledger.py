@@ -127,7 +127,8 @@ class Ledger:
 
         Every task starts from the participations that were ``inherited`` at enrollment, so they are left out.
         """
-        total, own = NO_SPENDING, _account(fleet, task)
+        total = NO_SPENDING
+        own = _account(fleet, task)
         for name, spending in self._accounts.items():
             if name != own and name.partition("/")[0] == fleet:
                 total = total.plus(replace(spending, participations=max(spending.participations - inherited, 0)))

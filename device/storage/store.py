@@ -141,12 +141,14 @@ class DeviceStore:
     def __init__(
         self, directory: Path, *, disk: Disk | None = None, task: str = "", ledger: Ledger | None = None
     ) -> None:
-        self.directory, self.task = directory, task
+        self.directory = directory
+        self.task = task
         self.shared = member_directory(directory, task)
         if task:
             make_task_directory(directory)
         self._disk = disk or Disk()
-        self._models, self._cards = directory / "models", directory / "cards"
+        self._models = directory / "models"
+        self._cards = directory / "cards"
         self._answers = directory / "answers"
         self._record_file = MirroredFile(directory / "record", disk=self._disk)
         # A round needs the same few paths and the same card many times, and building them is slow.
@@ -265,7 +267,9 @@ class DeviceStore:
             except RemoteProtocolError as error:
                 _log.warning("cannot use %s (%s). It will be downloaded again", path, error)
                 self._disk.remove(path)
-        before, held, release = self.models, self._record.models, self._record.release
+        before = self.models
+        held = self._record.models
+        release = self._record.release
         unread = [] if older else [each for each in held[1:] if each != release]
         intact = tuple(each for each in held if each in unread or self._is_intact(each))
         if release is not None and release not in intact and not self._is_intact(release):
@@ -346,10 +350,13 @@ class DeviceStore:
         """
         if base is None:
             data: bytes | bytearray = self.downloads.unpack(manifest.full)
-            sha256, card = hashlib.sha256(data).digest(), manifest.card.digest
+            sha256 = hashlib.sha256(data).digest()
+            card = manifest.card.digest
             _check_sha256(sha256, manifest.full_sha256, f"the full file of version {manifest.full_version}")
         elif patches:
-            data, sha256, card = self.model_path(base).read_bytes(), base.sha256, base.card
+            data = self.model_path(base).read_bytes()
+            sha256 = base.sha256
+            card = base.card
         else:
             return self._commit_model(manifest)
         held = self._compared_with(card, policy)
@@ -363,12 +370,14 @@ class DeviceStore:
         # With a frozen base, hashing the file takes longer than training. So a round's file is hashed only once here.
         has_known_graph = base is not None and card == manifest.card.digest
         for ref in patches:
-            table, patch = self._card(card).table, self.downloads.unpack(ref.blob)
+            table = self._card(card).table
+            patch = self.downloads.unpack(ref.blob)
             after = apply_patch(data, table, patch, base_sha256=sha256)
             sha256 = target_of(patch)
             _check_sha256(sha256, ref.target_sha256, f"model version {ref.target_version}")
             walk.step(data, after, table, base=ref.base_version, target=ref.target_version, sha256=sha256)
-            data, has_known_graph = after, has_known_graph and not is_file_patch(patch)
+            data = after
+            has_known_graph = has_known_graph and not is_file_patch(patch)
         _check_sha256(sha256, manifest.sha256, f"model version {manifest.version}")
         if not has_known_graph:
             self._check_file(manifest.card.digest, data)
@@ -393,7 +402,8 @@ class DeviceStore:
         if walk.needs_whole(manifest.version, manifest.sha256):
             held = self._record.models[0]
             # The old file is mapped, since the new file and its base are in memory already.
-            before, layout = map_file(self.model_path(held)), self.card(held).layout
+            before = map_file(self.model_path(held))
+            layout = self.card(held).layout
             walk.check_whole(before, layout, data, self.card(model).table, version=manifest.version)
         # The file may exist, and be linked into the directory for applications: it must not be written in place.
         self._replace(self.model_path(model), data)
@@ -502,7 +512,8 @@ class DeviceStore:
 
     def messages(self) -> MessageCache:
         """Return what `save_messages` stored last. If that is corrupt, the device fetches the messages again."""
-        cache, raw = MessageCache(), self._read_if_present("messages") or b""
+        cache = MessageCache()
+        raw = self._read_if_present("messages") or b""
         with suppress(RemoteProtocolError):
             for message in codec.decode(_Messages, raw, limit=len(raw)).messages:
                 cache.add(message)

@@ -135,7 +135,8 @@ def _profile(data: Dataset, card: ModelCard, analytics: AnalyticsQuery) -> NDArr
     stride = max(1, len(latest) // max(_MIN_ESTIMATED, _MAX_BYTES // data.take(latest[:1]).x.nbytes))
     # One example at a time is converted, since a device has little memory.
     each = np.array([_moments(data.batch(index[None])[0], card)[:, : analytics.channels] for index in latest[::stride]])
-    means, variances = each[:, 0], each[:, 1]
+    means = each[:, 0]
+    variances = each[:, 1]
     return np.concatenate([shares, means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))])
 
 

@@ -38,7 +38,8 @@ def delete_unused(config: DeviceConfig) -> None:
 
 def sweep(config: DeviceConfig, stop: threading.Event) -> None:
     """Delete the entries of deleted examples, now and at intervals until ``stop`` is set."""
-    path, features = config.data.path, config.state / _FEATURES
+    path = config.data.path
+    features = config.state / _FEATURES
     swept: object = None
     while not stop.is_set():
         cache.delete_orphans(config.state / _DIRECTORY, media.listing(path) if path else ())

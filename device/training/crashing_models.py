@@ -45,7 +45,8 @@ class Probes:
         process = self._process
         if process is None or not card.signatures or card.graph in self._crashes:
             return self.known_crash(card)
-        until, crash = time.monotonic() + process.hang_seconds, ""
+        until = time.monotonic() + process.hang_seconds
+        crash = ""
         try:
             process.run(Probe(card, file), Signals(lambda: time.monotonic() > until))
         except ProcessFailedError as error:

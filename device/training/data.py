@@ -74,7 +74,9 @@ class TrainingData:
         origin = (sources.stamp(config), allow_missing, card)
         if config.function or origin != self._origin or not self._is_settled:
             # Old and new examples may not fit into the memory together.
-            self._parts, self._problem, self._origin = None, None, origin
+            self._parts = None
+            self._problem = None
+            self._origin = origin
             self._features.reset()
             try:
                 whole = without_absurd(dataset.load(config, card, arrays=self._arrays), card)
@@ -169,7 +171,8 @@ class TrainingData:
 def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[str]:
     """Return a line that describes one output's labels in the whole data set; none if there are no labels."""
     output = next((each for each in card.outputs if each.name == name), card.output) if card else None
-    y, several = part_of(data.all_targets, name), output is not None and output.task is Task.MULTI_LABEL
+    y = part_of(data.all_targets, name)
+    several = output is not None and output.task is Task.MULTI_LABEL
     which = f"{name}: " if name else ""
     if not y.size or y.dtype.kind in "US":
         return []

@@ -113,6 +113,7 @@ def unpack_rng(packed: bytes) -> np.random.Generator:
     """Return a generator that makes the same numbers as the one that was packed."""
     bits = np.random.PCG64()
     # Every real increment is odd. With 0 the generator would return only zeros, and a shuffle would never end.
-    state, increment = int.from_bytes(packed[:16]), int.from_bytes(packed[16:]) | 1
+    state = int.from_bytes(packed[:16])
+    increment = int.from_bytes(packed[16:]) | 1
     bits.state = {"bit_generator": "PCG64", "state": {"state": state, "inc": increment}, "has_uint32": 0, "uinteger": 0}
     return np.random.Generator(bits)

@@ -137,7 +137,8 @@ class FunctionTrainer:
             TrainingDeclinedError, DataError: the function reported this error.
             TrainingCancelledError: ``cancelled`` returned true.
         """
-        limit, pause = 4 * card.parameters + limits.MAX_SMALL_MESSAGE, FIRST_PAUSE
+        limit = 4 * card.parameters + limits.MAX_SMALL_MESSAGE
+        pause = FIRST_PAUSE
         for attempt in range(1, attempts + 1):
             future: Future[Reply] = Future()
             # The request runs in a separate thread, since a round may end while the function still works.

@@ -61,7 +61,8 @@ class FlowerTrainer:
         node_config: Mapping[str, Any] | None = None,
         run_config: Mapping[str, Any] | None = None,
     ) -> None:
-        self._client, self._config = numpy_client(client), config or {}
+        self._client = numpy_client(client)
+        self._config = config or {}
         self._node: AppNode | None = None
         if is_client_app(client):
             # Imported late, because it imports Flower.
@@ -93,8 +94,10 @@ class FlowerTrainer:
 
     def train(self, task: TrainingTask) -> Trained:
         """Let the client train, and evaluate before and after that, as `Trainer.train` specifies."""
-        before, file = self.evaluate(task), task.model.read_bytes()
-        names, initial = list(read_list(file)), read_record(file)
+        before = self.evaluate(task)
+        file = task.model.read_bytes()
+        names = list(read_list(file))
+        initial = read_record(file)
         with _LOCK:
             if self._node is None:
                 arrays, examples, metrics = self._client.fit(list(initial.values()), self._config_for(task))

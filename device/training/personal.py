@@ -123,7 +123,8 @@ def _descend(
     interrupted: Callable[[], bool],
 ) -> Floats:
     """Train the chosen weights by SGD with momentum; return all weights. The file's own optimizers move all layers."""
-    weights, velocity = model.get_weights(), np.zeros(chosen.sum(), dtype=np.float32)
+    weights = model.get_weights()
+    velocity = np.zeros(chosen.sum(), dtype=np.float32)
     order = np.resize(np.random.default_rng(0).permutation(len(data)), (config.batches, model.card.batch))
     for step, indices in enumerate(order):
         if interrupted():

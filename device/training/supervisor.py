@@ -222,7 +222,10 @@ class TrainerProcess:
 
     def _end(self) -> tuple[int, str]:
         """End the process if there is one; return as `_Child.end`."""
-        ending, self._slot.child, self._slot.idle, self.resident = self._slot.child, None, None, 0
+        ending = self._slot.child
+        self._slot.child = None
+        self._slot.idle = None
+        self.resident = 0
         return (0, "") if ending is None else ending.end()
 
     def _exchange(self, work: Work[Any], signals: Signals) -> Returned | Raised:
@@ -261,7 +264,8 @@ class TrainerProcess:
                 if not isinstance(message, Heartbeat):
                     self._longest_pause = max(self._longest_pause, watch.longest_pause)
                     return message
-                before, process.heartbeat = process.heartbeat, message
+                before = process.heartbeat
+                process.heartbeat = message
                 clock.add_processor_time(message.processor - before.processor)
                 self.delays.add_reading(message.read_seconds - before.read_seconds)
                 self.resident, self.peak = message.resident, max(self.peak, message.peak)
@@ -329,7 +333,8 @@ class _Watch:
 
     def _now(self) -> float:
         now = time.monotonic()
-        gap, self._polled = now - self._polled, now
+        gap = now - self._polled
+        self._polled = now
         if gap > _FROZEN:
             _log.warning("the device was frozen or overloaded for %.0f s during its work", gap)
             self._frozen += gap
@@ -443,7 +448,8 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("builtins", "getattr"):
             return _enum_member
-        package, found = module.partition(".")[0], getattr(sys.modules.get(module), name, None)
+        package = module.partition(".")[0]
+        found = getattr(sys.modules.get(module), name, None)
         is_error = isinstance(found, type) and issubclass(found, FleetFedError | MemoryError)
         allowed = {"numpy": _NUMPY_NAMES, "fleetfed": _RESULT_NAMES}.get(package, frozenset())
         if found is None or not (is_error or name in allowed):

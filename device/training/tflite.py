@@ -135,7 +135,9 @@ class TfliteTrainer:
         """Run the model, as `PredictingTrainer.predict_holdout` specifies."""
         if (parts := self.data.at_hand(task.card)) is None:
             return
-        holdout, model, batches = parts[1], self._model(task), self.data.batches(task.card)
+        holdout = parts[1]
+        model = self._model(task)
+        batches = self.data.batches(task.card)
         for start in range(0, len(holdout), task.card.batch):
             x, y = batches(model, holdout, np.arange(start, min(start + task.card.batch, len(holdout))))
             yield model.infer(x), x, y
@@ -166,7 +168,8 @@ class TfliteTrainer:
 
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Measure a version on this device's examples; see `measure`."""
-        examples, threads = self.data.for_measuring(card), self._config.run.threads
+        examples = self.data.for_measuring(card)
+        threads = self._config.run.threads
         # An old release must not displace the features of the model in training.
         batches = self.data.batches(card, evict=False)
         return measure(
@@ -236,7 +239,8 @@ class TfliteTrainer:
             model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
             kept.restore(model, optimizer, since=task.since, counted=task.counted)
-        batch, batches = own_batch(task.card), self.data.batches(task.card)
+        batch = own_batch(task.card)
+        batches = self.data.batches(task.card)
         within = np.arange(task.card.batch)
         try:
             rehearser = Rehearser(task, self._rehearsal_features) if task.card.rehearsal else None
@@ -279,7 +283,8 @@ class TfliteTrainer:
         model = self._kept or self._model(task)
         if weights is not None:
             model.set_weights(weights)
-        parts, batches = [], self.data.batches(task.card)
+        parts = []
+        batches = self.data.batches(task.card)
         for start in range(0, len(data), task.card.batch):
             if task.cancelled():
                 raise TrainingCancelledError
@@ -397,7 +402,8 @@ def _evaluate(
     for index, example in enumerate(chosen):
         if interrupted():
             raise InterruptedCheckError
-        one, card = np.array([example]), runtime.card
+        one = np.array([example])
+        card = runtime.card
         if isinstance(runtime, Model) and card.signatures != INFERENCE:
             found[index] = runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2]
         else:

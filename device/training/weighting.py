@@ -36,7 +36,8 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
         training: The plan's training settings for this device.
         card: The model card.
     """
-    scale, weight = 1.0, float(trained.examples)
+    scale = 1.0
+    weight = float(trained.examples)
     if training.effective_steps and trained.steps:
         scale = _reach(training, training.effective_steps) / _reach(training, trained.steps)
     elif trained.planned > trained.steps:

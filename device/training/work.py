@@ -252,7 +252,8 @@ class Calibrate:
         examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
         if examples is None:
             return {"anomaly": None}
-        holdout, batches = examples[1], _batches_of(trainer, self.card)
+        holdout = examples[1]
+        batches = _batches_of(trainer, self.card)
         # The model then learns these targets instead of its input.
         if holdout.all_targets.size:
             return {}

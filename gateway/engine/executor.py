@@ -97,7 +97,8 @@ class InstructionExecutor:
         chunk_above: int = limits.CHUNK_DATA,
         tasks: int = 1,
     ) -> None:
-        self._chunk_below, self._chunk_above = chunk_below, chunk_above
+        self._chunk_below = chunk_below
+        self._chunk_above = chunk_above
         self._largest_list = chunk_above // tasks
         self._gateway = gateway
         self._machine = machine
@@ -105,9 +106,11 @@ class InstructionExecutor:
         self._writer = writer
         self._worker = worker
         self._signer = signer
-        self._below, self._above = below, above
+        self._below = below
+        self._above = above
         self._bulletin = bulletin
-        self._site, self._upstream = site, upstream
+        self._site = site
+        self._upstream = upstream
         self._counters = rejections
         self._randomness = randomness
         self._clock = clock
@@ -151,7 +154,8 @@ class InstructionExecutor:
             rnd.record.accepted[name] = replace(update, length=lengths.get(update.message_id))
 
     def _publish_results(self, results: Results) -> None:
-        full, short = self._sign_results(results), self._sign_results(results.for_devices())
+        full = self._sign_results(results)
+        short = self._sign_results(results.for_devices())
         self._writer.send(lambda: self._below.retain(self._site.broadcast(Broadcast.RESULTS), full))
         self._writer.send(lambda: self._bulletin.publish(Broadcast.RESULTS_SHORT, short))
 
@@ -230,7 +234,9 @@ class InstructionExecutor:
         receipt = self._receipt(message.message_id, message.header, None)
         self._writer.store(rows_of(receipt))
         # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
-        kind, member, body = message.KIND, message.member, Receipt(message_id=message.message_id, header=message.header)
+        kind = message.KIND
+        member = message.member
+        body = Receipt(message_id=message.message_id, header=message.header)
         self._writer.send(lambda: self._publish_reply(kind, member, receipt, body))
 
     def _spawn(self, publication: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -358,7 +364,8 @@ class InstructionExecutor:
                 writer.store(rows.done_rows())
             case ev.ForgetRound(round=round):
                 self._end_upload()
-                self._sum, self._cosign = None, b""
+                self._sum = None
+                self._cosign = b""
                 writer.store(rows.forget_rows(instruction))
                 self._on_round_over(round)
             case ev.StoreResults(results):
@@ -382,7 +389,8 @@ class InstructionExecutor:
                 assert_never(instruction)
 
     def _relay_plan(self, raw: bytes) -> None:
-        cosign, rnd = self._cosign, self._machine.round
+        cosign = self._cosign
+        rnd = self._machine.round
         quarantine = encode_quarantine(rnd.record.quarantined) if rnd else b""
 
         def publish() -> None:
@@ -409,11 +417,13 @@ class InstructionExecutor:
     def _store_round(self, event: ev.StoreRound) -> None:
         rnd = self._machine.round
         assert rnd is not None
-        plan, secrets = rnd.record.plan, rnd.rules.new_secrets(self._randomness)
+        plan = rnd.record.plan
+        secrets = rnd.rules.new_secrets(self._randomness)
         self._sum = rnd.rules.summation(secrets)
         self._cosign = b""
         if self._sum.seal_key:
-            body, now = Cosign(plan=event.hash, seal_key=self._sum.seal_key), self._clock()
+            body = Cosign(plan=event.hash, seal_key=self._sum.seal_key)
+            now = self._clock()
             signed = self._signer.sign(MessageKind.COSIGN, body, now=now, round=plan.round, lifetime=plan.expires - now)
             self._cosign = signed.encode()
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
@@ -440,7 +450,8 @@ class InstructionExecutor:
     def _make_proposal(self, order: ev.MakeProposal) -> None:
         rnd = self._machine.round
         assert rnd is not None
-        record, stored = rnd.record, self._journal.headers()
+        record = rnd.record
+        stored = self._journal.headers()
         own = sorted(update.message_id for update in record.accepted.values())
         below = [decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())]
         outliers = dict(rnd.comparison.outliers)
@@ -479,7 +490,8 @@ class InstructionExecutor:
         self._finish_reveal(commit, message.id, message.encode())
 
     def _make_reveal(self, order: ev.MakeReveal) -> None:
-        commit, round = order.commit, self._round()
+        commit = order.commit
+        round = self._round()
 
         def make(total: Summation) -> tuple[bytes, Digest]:
             reveal = total.reveal(commit, order.own, self._journal)

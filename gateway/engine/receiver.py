@@ -138,7 +138,8 @@ class GatewayReceiver:
         self._relay = relay
         self._held = held
         self._worker = worker
-        self._site, self._upstream = site, upstream
+        self._site = site
+        self._upstream = upstream
         self._gateway = gateway
         self._on_event = on_event
         self._on_revocations = on_revocations
@@ -225,7 +226,8 @@ class GatewayReceiver:
     # --- Below ---------------------------------------------------------------------------------------------------
 
     def _receive_from_member(self, where: MemberTopic, payload: bytes, *, live: bool) -> None:
-        kind, member = where.kind, where.member
+        kind = where.kind
+        member = where.member
         if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"a gateway does not accept messages from {kind.name.lower()}s"
@@ -289,7 +291,8 @@ class GatewayReceiver:
         return self._machine.admit(header, certificate.id, now=now)
 
     def _admit_child(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
-        fields, rnd = header.fields, self._machine.round
+        fields = header.fields
+        rnd = self._machine.round
         if rnd is None or fields.round != rnd.record.plan.round:
             reason = RejectReason.LATE if fields.round == self._machine.previous.round else RejectReason.WRONG_ROUND
             raise RemoteProtocolError(reason, f"round {fields.round} is not open")
@@ -325,7 +328,8 @@ class GatewayReceiver:
                 self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, reason, held=held)
             case RepeatedMessage(header) if reassembler is self._proposals:
                 assert self._machine.round is not None, "admitted without a round"
-                plan, message_id = self._machine.round.record.hash, header.fields.message_id
+                plan = self._machine.round.record.hash
+                message_id = header.fields.message_id
                 self._on_event(
                     ev.ChildProposalRepeated(member=member, plan=plan, message_id=message_id, header=header.hash)
                 )
@@ -360,9 +364,13 @@ class GatewayReceiver:
             self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))
 
     def _update_complete(self, message: CompleteMessage) -> None:
-        rnd, header, sender, total = self._machine.round, message.header, message.certificate, self._executor.total
+        rnd = self._machine.round
+        header = message.header
+        sender = message.certificate
+        total = self._executor.total
         assert rnd is not None, "admitted without a round"
-        plan, dimension = rnd.record.hash, rnd.ring.layout.dimension
+        plan = rnd.record.hash
+        dimension = rnd.ring.layout.dimension
 
         def decode() -> ev.UpdateArrived:
             if total is None:
@@ -422,9 +430,11 @@ class GatewayReceiver:
         self._decode(self._proposals, message, decode, values=len(raw))
 
     def _reveal_complete(self, message: CompleteMessage) -> None:
-        rnd, header = self._machine.round, message.header
+        rnd = self._machine.round
+        header = message.header
         assert rnd is not None, "admitted without a round"
-        rules, raw = rnd.rules, header.encode() + bytes(message.body)
+        rules = rnd.rules
+        raw = header.encode() + bytes(message.body)
 
         def decode() -> ev.ChildRevealArrived:
             reveal, partial = rules.open_reveal(header, message.body)
@@ -537,7 +547,8 @@ class GatewayReceiver:
         # A different session or time means that the node above, or its connection, was restarted. Messages for it may
         # be lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
         # retained ones only for exact subscriptions.
-        before, self._upstream_birth = self._upstream_birth, (presence.session, presence.since)
+        before = self._upstream_birth
+        self._upstream_birth = (presence.session, presence.since)
         known = before is not None or live
         if known and before != self._upstream_birth and presence.state is MemberState.READY:
             self._on_upstream_restart()

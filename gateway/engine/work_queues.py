@@ -86,7 +86,9 @@ class JournalWriter(_BoundedQueue):
         while True:
             await self._wake.wait()
             self._wake.clear()
-            batch, self._queue, self._busy = self._queue, [], True
+            batch = self._queue
+            self._queue = []
+            self._busy = True
             statements = [statement for item in batch if isinstance(item, list) for statement in item]
             if statements:
                 await loop.run_in_executor(self._executor, self._journal.write, statements)

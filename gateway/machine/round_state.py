@@ -223,7 +223,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         Raises:
             RemoteProtocolError: the first rule that it breaks, in the protocol's order.
         """
-        plan, fields = self.record.plan, header.fields
+        plan = self.record.plan
+        fields = header.fields
         if fields.round != plan.round:
             detail = f"the update is for round {fields.round}, but round {plan.round} is open"
             raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
@@ -308,7 +309,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return ev.Reject(event, reason, detail)
 
     def _take_child_proposal(self, event: ev.ChildProposalArrived, now: int) -> list[ev.Instruction]:
-        old, members = self.record.children.get(event.member), frozenset(event.members)
+        old = self.record.children.get(event.member)
+        members = frozenset(event.members)
         if old is not None and old.proposal == event.message_id:
             return self._answer_child_again(event)
         if old is not None:
@@ -344,7 +346,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _close_if_due(self, now: int) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN:
             return []
-        record, progress = self.record, self._progress()
+        record = self.record
+        progress = self._progress()
         if now < closes_at(record.plan, progress):
             return []
 
@@ -455,7 +458,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     # --- From committed to revealed ----------------------------------------------------------------------------------
 
     def _take_child_reveal(self, event: ev.ChildRevealArrived) -> list[ev.Instruction]:
-        child, commit = self.record.children.get(event.member), self.record.commit
+        child = self.record.children.get(event.member)
+        commit = self.record.commit
         if child is None or commit is None or event.commit != commit.header:
             return [ev.Reject(event, RejectReason.NOT_PROPOSED, "it does not refer to this round's commit")]
         if child.reveal == event.message_id:
@@ -490,7 +494,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return [ev.MakeReveal(commit=commit, own=own, count=count, work=self.rules.reveal_work(len(own)))]
 
     def _send_new_reveal(self, event: ev.RevealMade, now: int) -> list[ev.Instruction]:
-        commit, aborted = self.record.commit, self.record.aborted
+        commit = self.record.commit
+        aborted = self.record.aborted
         if self.state in (RoundState.REVEALED, RoundState.CLOSED) or commit is None or event.commit != commit.header:
             return []
         self.record.reveal = event.message_id

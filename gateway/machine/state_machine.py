@@ -170,7 +170,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
         None if that is still undecided, or if its round is no longer remembered.
         """
-        plan, message_id = UpdateExtension.decode(header).plan, header.fields.message_id
+        plan = UpdateExtension.decode(header).plan
+        message_id = header.fields.message_id
         if self.round is not None and plan == self.round.record.hash:
             accepted = any(each.header == header.hash for each in self.round.record.accepted.values())
             return accepted or (None if self.round.state is RoundState.OPEN else False)
@@ -346,7 +347,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
         self._undecided = False
-        pending, served = self._pending, self.served
+        pending = self._pending
+        served = self.served
         version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
         if pending is None or version < pending.plan.model_version:
             return []
@@ -380,7 +382,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             level=rnd.context.level,
             quarantined=pending.quarantined,
         )
-        early, self._early_commit = self._early_commit, None
+        early = self._early_commit
+        self._early_commit = None
         if early is not None and early.plan == pending.hash:
             # The set of updates is final, so devices that got the plan now would waste their training.
             return [store, *self._to_round(early, now)]
@@ -458,7 +461,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if self.results.take_upstream(above):
             out = [ev.StoreResults(self.results.encode()), *self._publish_results()]
         if self._pending is not None and self.results.closed_above(self._pending.hash):
-            pending, self._pending = self._pending, None
+            pending = self._pending
+            self._pending = None
             self.state = GatewayState.IDLE
             return [*out, *self._skip_closed_round(pending)]
         if self.round is not None and self.results.closed_above(self.round.record.hash):
@@ -467,7 +471,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _publish_results(self) -> list[ev.Instruction]:
         """Publish the results of the last rounds if they have changed."""
-        before, self._published_results = self._published_results, self.results.published()
+        before = self._published_results
+        self._published_results = self.results.published()
         return [ev.PublishResults(self._published_results)] if self._published_results != before else []
 
     def _take_round_end(self, event: ev.RoundEndArrived, now: int) -> list[ev.Instruction]:

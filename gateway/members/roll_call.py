@@ -31,7 +31,8 @@ class RollCall:
 
     def start(self, connected: Iterable[MemberKey], now: int) -> None:
         """Expect a presence from each member that was connected."""
-        self._silent, self.due = set(connected) - self._heard, now + ROLL_CALL
+        self._silent = set(connected) - self._heard
+        self.due = now + ROLL_CALL
 
     def hear(self, member: MemberKey) -> None:
         """Record a presence."""
@@ -42,5 +43,7 @@ class RollCall:
         """End a roll call that is due, and return who has not answered."""
         if self.due is None or now < self.due:
             return set()
-        silent, self._silent, self.due = self._silent, set(), None
+        silent = self._silent
+        self._silent = set()
+        self.due = None
         return silent

@@ -222,7 +222,8 @@ class Members:
 
     def available(self, plan: Plan, now: int) -> dict[str, Member]:
         """Return the devices that have the plan's labels, and can be expected to answer before its deadline."""
-        awaits, deadline = self.attendance[MemberKind.DEVICE].awaits, plan.deadline - plan.opened
+        awaits = self.attendance[MemberKind.DEVICE].awaits
+        deadline = plan.deadline - plan.opened
 
         def can_answer(name: str, device: Member) -> bool:
             if device.state is MemberState.READY:

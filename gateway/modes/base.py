@@ -250,7 +250,8 @@ class Summation(ABC):
 
     def total(self, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Return one sum of this site's released contributions and those from below."""
-        own, below = self._own.report(), self._below.report()
+        own = self._own.report()
+        below = self._below.report()
         if not own.count:
             return below
         released = self.release(own, members, source)

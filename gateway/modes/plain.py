@@ -131,7 +131,8 @@ class PlainSum(Summation):
 
         Meta words are always added: a false count or loss is bounded by its range.
         """
-        words, first_meta_word = own.words, self.ring.layout.value_words
+        words = own.words
+        first_meta_word = self.ring.layout.value_words
         rule = self.rules.plan.robust
         if rule is not Robust.NONE and len(members) >= robust.MIN_INPUTS:
             with self._matrix(members, source) as matrix:

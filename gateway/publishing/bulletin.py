@@ -23,7 +23,9 @@ class BulletinPublisher:
     """
 
     def __init__(self, retain: Callable[[str, bytes], None], site: SiteTopics, *, limit: int) -> None:
-        self._retain, self._site, self._limit = retain, site, limit
+        self._retain = retain
+        self._site = site
+        self._limit = limit
         self._cache = MessageCache()
         self._current = dict.fromkeys(TOPICS, b"")
         self._patch = b""

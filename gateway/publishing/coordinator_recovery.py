@@ -39,7 +39,8 @@ class HeldMessages:
         trust: Callable[[], bytes],
         publish: Callable[[bytes], Awaitable[None]],
     ) -> None:
-        self._plan, self._revoked = state / "plan.bin", state / "revoked.bin"
+        self._plan = state / "plan.bin"
+        self._revoked = state / "revoked.bin"
         self._relay = relay
         self._upstream = upstream
         self._trust = trust
@@ -69,7 +70,8 @@ class HeldMessages:
             await self._due.wait()
             self._due.clear()
             found: dict[str, bytes] = {}
-            need, self._need = self._need, None
+            need = self._need
+            self._need = None
             if need is not None:
                 chunks = self._relay.read_chunks(need)
                 found = {self._upstream.blob(need.digest, index): chunk for index, chunk in chunks.items()}

@@ -115,7 +115,9 @@ class Relay:
         self._blobs = BlobStore(directory / "blobs")
         log = partial(_log.info, "download: %s")
         self.fetcher = Fetcher(above, upstream, self._blobs, on_progress=log, request=request_chunks, window=window)
-        self._below, self._site, self._on_served = below, site, on_served
+        self._below = below
+        self._site = site
+        self._on_served = on_served
         self._complete: set[bytes] = set()
         """Digests of the stored objects that have all their chunks."""
         self._current: _Offer | None = None

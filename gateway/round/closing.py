@@ -105,7 +105,8 @@ def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
 
 def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
     """Return until when the round waits for devices that it can do without."""
-    devices, allowed = site.devices, _answer_time(plan)
+    devices = site.devices
+    allowed = _answer_time(plan)
     counted_on = devices.expected + devices.occasional
     if devices.answered == counted_on:
         return AT_ONCE

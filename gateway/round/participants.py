@@ -102,7 +102,9 @@ class Participants:
             had_time: whether the awaited members had their full time. Otherwise they may have been about to answer.
             unhelpful: members whose declines made the training of others useless. They have missed the round too.
         """
-        answered, silent, missed = set(), set(), set()
+        answered = set()
+        silent = set()
+        missed = set()
         for name, member in self.items():
             if member.state is ParticipantState.ANSWERED and name not in unhelpful:
                 answered.add(name)

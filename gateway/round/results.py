@@ -121,7 +121,8 @@ class SiteResults:
 
     def close(self, plan: bytes) -> bool:
         """Record that the round of this plan accepts no more proposals; return whether that is new."""
-        before, self._closed = self._closed, short_id(plan)
+        before = self._closed
+        self._closed = short_id(plan)
         return self._closed != before
 
     def closed_above(self, plan: bytes) -> bool:

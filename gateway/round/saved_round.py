@@ -124,7 +124,8 @@ class SavedRound:
 
     def child_part(self, gateway: str) -> frozenset[MessageId]:
         """Return the committed updates that a gateway below proposed."""
-        commit, child = self.commit, self.children.get(gateway)
+        commit = self.commit
+        child = self.children.get(gateway)
         return child.members & commit.members if commit and child else frozenset()
 
     def state(self) -> RoundState:

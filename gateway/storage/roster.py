@@ -113,6 +113,7 @@ class RosterFile:
         if roster != self._stored and (is_due or roster.membership() != self._stored.membership()):
             try:
                 write_atomic(self._path, codec.encode(roster))
-                self._stored, self._written = roster, now
+                self._stored = roster
+                self._written = now
             except (OSError, StorageError) as error:
                 _log.warning("cannot write %s (%s). Check the disk", self._path, error)

@@ -170,7 +170,8 @@ def scaled_on_device(built: BuiltModel) -> BuiltModel:
     Raises:
         ConfigError: the model cannot reconstruct standardized values.
     """
-    card, first = built.card, built.card.inputs[0]
+    card = built.card
+    first = built.card.inputs[0]
     cannot = f"devices cannot standardize the input of model {card.name}"
     if not card.is_detector or first.dtype != FLOAT32 or first.std or first.scaling is Scaling.RAW:
         raise ConfigError(f"{cannot}. That needs an autoencoder of measured values that does not scale them itself")
@@ -250,7 +251,8 @@ def verify_equal(exact: BuiltModel, packed: BuiltModel, x: Array, *, what: str) 
         ConfigError: it lost too much.
     """
     with Model(exact.data, exact.card) as first, Model(packed.data, packed.card) as second:
-        expected, found = first.infer(x), second.infer(x)
+        expected = first.infer(x)
+        found = second.infer(x)
     error = max(distance(part_of(found, each.name), part_of(expected, each.name)) for each in exact.card.outputs)
     if not error < _LOSSY:
         raise ConfigError(

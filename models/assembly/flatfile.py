@@ -61,7 +61,9 @@ def content_of(buffer: Any) -> bytes:
 
 def needed_operators(operators: Sequence[Any], outputs: Iterable[int], effects: Iterable[Any] = ()) -> list[Any]:
     """Return, in order, the operators that compute some tensors, and the ``effects`` with those that they need."""
-    wanted, kept, found = set(outputs), {id(each) for each in effects}, []
+    wanted = set(outputs)
+    kept = {id(each) for each in effects}
+    found = []
     for operator in reversed(operators):
         if id(operator) in kept or not wanted.isdisjoint(operator.outputs):
             wanted.update(operator.inputs)
@@ -109,7 +111,8 @@ def _add_flat(graph: Any, tensor: Any) -> int:
 
 def _reshape(model: Any, graph: Any, source: int, target: int, sizes: list[int]) -> Any:
     """Return the operator that gives a tensor another shape."""
-    shape, content = schema.TensorT(), schema.BufferT()
+    shape = schema.TensorT()
+    content = schema.BufferT()
     content.data = np.array(sizes, "<i4").view(np.uint8)
     model.buffers.append(content)
     shape.type, shape.shape = schema.TensorType.INT32, np.array([len(sizes)], np.int32)
@@ -158,7 +161,8 @@ def _drop_names(model: Any) -> None:
 
 def _join_buffers(model: Any) -> None:
     # Number 0 is the empty buffer by convention.
-    buffers, numbers = [model.buffers[0]], {b"": 0}
+    buffers = [model.buffers[0]]
+    numbers = {b"": 0}
     large: dict[int, list[tuple[Any, int]]] = {}
 
     def joined(number: int, numeric: bool = False) -> int:
@@ -167,7 +171,8 @@ def _join_buffers(model: Any) -> None:
             return numbers[content]
         if numeric and len(content) >= _LARGE:
             # The converter folds a frozen layer into its neighbors once per signature, in another order each time.
-            values, others = np.frombuffer(content, np.float32), large.setdefault(len(content), [])
+            values = np.frombuffer(content, np.float32)
+            others = large.setdefault(len(content), [])
             for other, place in others:
                 if np.allclose(values, other, rtol=1e-6, atol=0):
                     numbers[content] = place
@@ -229,7 +234,8 @@ def protect_views(model: Any, graph: Any) -> None:
     for place, operator in enumerate(graph.operators):
         kind = kind_of(model, operator)
         if kind == _RESHAPE:
-            source, view = int(operator.inputs[0]), int(operator.outputs[0])
+            source = int(operator.inputs[0])
+            view = int(operator.outputs[0])
             sources[view] = sources.get(source, source)
             views.setdefault(sources[view], []).append(view)
             continue
@@ -257,7 +263,9 @@ def _number_alike(model: Any) -> None:
     meanings: dict[Any, int] = {}
     numbers: dict[Any, int] = {}
     for graph in sorted(model.subgraphs, key=lambda graph: len(graph.tensors)):
-        free, waiting, new = set(range(len(graph.tensors))), [], {}
+        free = set(range(len(graph.tensors)))
+        waiting = []
+        new = {}
         for tensor, meaning in enumerate(_meanings(graph, meanings)):
             if numbers.get(meaning) in free:
                 new[tensor] = numbers[meaning]

@@ -22,7 +22,8 @@ def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
     spare = len(roles) - _MAX_AXES
     if len(roles) > 1 and roles[1] is None:
         spare = max(spare, 1)
-    starts, current = [0], roles[0]
+    starts = [0]
+    current = roles[0]
     for axis, role in enumerate(roles[1:], 1):
         if spare > 0 and (current is None or role in (None, current)):
             spare -= 1

@@ -54,7 +54,9 @@ class File:
         self.model = schema.ModelT()
         self.model.version = 3
         self.model.buffers = [schema.BufferT()]
-        self.model.operatorCodes, self.model.subgraphs, self.model.signatureDefs = [], [], []
+        self.model.operatorCodes = []
+        self.model.subgraphs = []
+        self.model.signatureDefs = []
         self._buffers: dict[bytes, int] = {}
 
     def buffer(self, content: bytes) -> int:

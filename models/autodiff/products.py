@@ -26,9 +26,11 @@ def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool
     """Multiply two matrices, or two stacks of matrices with the same number of axes."""
     # With a transposed left side, tflite-runtime 2.14 broadcasts wrongly.
     stack = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
-    a, b = spread(a, stack + a.shape[-2:]), spread(b, stack + b.shape[-2:])
+    a = spread(a, stack + a.shape[-2:])
+    b = spread(b, stack + b.shape[-2:])
     if len(stack) > 1:
-        a, b = a.reshape(-1, *a.shape[-2:]), b.reshape(-1, *b.shape[-2:])
+        a = a.reshape(-1, *a.shape[-2:])
+        b = b.reshape(-1, *b.shape[-2:])
     rows, inner = reversed(a.shape[-2:]) if transpose_a else a.shape[-2:]
     other_inner, columns = reversed(b.shape[-2:]) if transpose_b else b.shape[-2:]
     if inner != other_inner:
@@ -51,7 +53,8 @@ def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool
 
 def one_hot(indices: Tensor, depth: int) -> Tensor:
     """Return a row of ``depth`` zeros with a 1 for each int32 index."""
-    graph, flat = indices.graph, indices.reshape(-1)
+    graph = indices.graph
+    flat = indices.reshape(-1)
     constants = graph.integers(depth), graph.constant(1.0), graph.constant(0.0)
     rows = flat.apply("ONE_HOT", *constants, shape=(flat.size, depth), options=options("OneHot", axis=-1))
     return rows.reshape(*indices.shape, depth)
@@ -109,9 +112,13 @@ def convolve(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, *, 
 
 def _builtin_convolution(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, depthwise: bool) -> Tensor:
     if depthwise:
-        kind, moves, filters = "DEPTHWISE_CONV_2D", options("DepthwiseConv2D", depthMultiplier=1), kernel.shape[3]
+        kind = "DEPTHWISE_CONV_2D"
+        moves = options("DepthwiseConv2D", depthMultiplier=1)
+        filters = kernel.shape[3]
     else:
-        kind, moves, filters = "CONV_2D", options("Conv2D"), kernel.shape[0]
+        kind = "CONV_2D"
+        moves = options("Conv2D")
+        filters = kernel.shape[0]
     moves.padding = Padding.VALID
     moves.strideH, moves.strideW = window.strides
     moves.dilationHFactor, moves.dilationWFactor = window.dilations
@@ -123,8 +130,10 @@ def _builtin_convolution(x: Tensor, kernel: Tensor, bias: Tensor | None, window:
 
 def _multiply_patches(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window) -> Tensor:
     """Convolve by one matrix product, which XNNPACK runs. It does not run a convolution whose kernel changes."""
-    filters, parts = kernel.shape[0], []
-    matrix, transposed = kernel.reshape(filters, -1).value, options("BatchMatMul", adjY=True)
+    filters = kernel.shape[0]
+    parts = []
+    matrix = kernel.reshape(filters, -1).value
+    transposed = options("BatchMatMul", adjY=True)
     for _, patches in _patches(x, window):
         parts.append(patches.apply("BATCH_MATMUL", matrix, shape=(patches.shape[0], filters), options=transposed))
     y = concatenate(parts, 0)
@@ -147,7 +156,8 @@ def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
     def add(a: Value, b: Value) -> Value:
         return graph.compute("ADD", [a, b], np.broadcast_shapes(a.shape, b.shape), dtype="int32")
 
-    corners, offsets = pixels(window.positions(x), window.strides), pixels(window.size, window.dilations)
+    corners = pixels(window.positions(x), window.strides)
+    offsets = pixels(window.size, window.dilations)
     parts = min(math.ceil(examples * len(corners) * len(offsets) * channels / _PART), _MAX_PARTS, examples)
     # The graph adds the indices, so that the file does not hold one for each pixel of each patch.
     of_example = add(graph.integers(corners[:, None]), graph.integers(offsets))
@@ -172,7 +182,8 @@ def _image_gradient(x: Tensor, kernel: Tensor, flow: Tensor, window: Window, dep
         unseen = x.shape[axis + 1] - window.span(axis, flow.shape[axis + 1])
         widths.append((window.span(axis) - 1, window.span(axis) - 1 + unseen))
         flow = dilate(flow, axis + 1, window.strides[axis])
-    flow, back = pad(flow, [(0, 0), *widths, (0, 0)]), Window(window.size, dilations=window.dilations)
+    flow = pad(flow, [(0, 0), *widths, (0, 0)])
+    back = Window(window.size, dilations=window.dilations)
     if depthwise:
         return _builtin_convolution(flow, flip(kernel), None, back, depthwise)
     return _multiply_patches(flow, transpose(flip(kernel), 3, 1, 2, 0), None, back)
@@ -180,7 +191,8 @@ def _image_gradient(x: Tensor, kernel: Tensor, flow: Tensor, window: Window, dep
 
 def _kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
     """Gather the patches again instead of keeping them."""
-    flow, gradient = flow.reshape(-1, flow.shape[3]), None
+    flow = flow.reshape(-1, flow.shape[3])
+    gradient = None
     for rows, patches in _patches(x, window):
         part = matmul(patches, cut(flow, [rows]), transpose_a=True)
         gradient = part if gradient is None else gradient + part
@@ -194,7 +206,8 @@ def _depthwise_kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tenso
     x = cut(x, [slice(None), slice(window.span(0, down)), slice(window.span(1, across))])
     x = transpose(x, 1, 2, 0, 3).reshape(1, *x.shape[1:3], -1)
     flow = transpose(flow, 1, 2, 0, 3).reshape(1, down, across, -1)
-    back, parts = Window((down, across), strides=window.dilations, dilations=window.strides), []
+    back = Window((down, across), strides=window.dilations, dilations=window.strides)
+    parts = []
     for first in range(0, examples * channels, _MAX_CHANNELS):
         last = first + _MAX_CHANNELS
         parts.append(convolve(cut_axis(x, 3, first, last), cut_axis(flow, 3, first, last), None, back, depthwise=True))

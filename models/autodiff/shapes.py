@@ -97,8 +97,10 @@ def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
 
 
 def _slice(x: Tensor, starts: Sequence[int], steps: Sequence[int], shape: tuple[int, ...]) -> Tensor:
-    graph, groups = x.graph, merge_unchanged(x.shape, shape)
-    compact, sizes = x.reshape(*merged(x.shape, groups)), merged(shape, groups)
+    graph = x.graph
+    groups = merge_unchanged(x.shape, shape)
+    compact = x.reshape(*merged(x.shape, groups))
+    sizes = merged(shape, groups)
     begin = np.array([sum(starts[group]) for group in groups])
     strides = np.array([max(steps[group]) for group in groups])
     declared = graph.declared(x.stored, sizes)
@@ -119,7 +121,9 @@ def dilate(x: Tensor, axis: int, step: int) -> Tensor:
     """Insert ``step - 1`` zeros between the elements along an axis."""
     if step == 1:
         return x
-    before, length, after = x.shape[:axis], x.shape[axis], x.shape[axis + 1 :]
+    before = x.shape[:axis]
+    length = x.shape[axis]
+    after = x.shape[axis + 1 :]
     spaced = pad(x.reshape(-1, 1, math.prod(after)), [(0, 0), (0, step - 1), (0, 0)])
     return cut_axis(spaced.reshape(*before, length * step, *after), axis, 0, (length - 1) * step + 1)
 

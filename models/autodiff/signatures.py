@@ -133,7 +133,8 @@ def _letters(program: Program, name: str, letters: str) -> str:
 
 
 def _add_initializer(program: Program, graph: Graph, values: Sequence[NDArray[np.float32]]) -> None:
-    variables, first = Variables(graph, program.weights), {}
+    variables = Variables(graph, program.weights)
+    first = {}
     for name, each in zip(program.weights, values, strict=True):
         for letter in _letters(program, name, "wafs"):
             first[variables.variable(letter, name)] = each
@@ -142,8 +143,10 @@ def _add_initializer(program: Program, graph: Graph, values: Sequence[NDArray[np
 
 def _add_accessors(program: Program, file: File, what: str, *, read: str, written: Mapping[str, str]) -> None:
     """Add the getter of the variables ``read``, and the setter that copies each into the variables ``written``."""
-    getter, setter = Variables(Graph(file), program.weights), Variables(Graph(file), program.weights)
-    results, effects = {}, []
+    getter = Variables(Graph(file), program.weights)
+    setter = Variables(Graph(file), program.weights)
+    results = {}
+    effects = []
     for name, weight in program.weights.items():
         for letter in _letters(program, name, read):
             results[getter.variable(letter, name)] = getter.load(letter, name).value

@@ -114,7 +114,8 @@ def record(output: Tensor, *inputs: tuple[Tensor, Gradient]) -> Tensor:
 @contextmanager
 def untaped(graph: Graph) -> Iterator[None]:
     """Record no gradients in the block, for a function that has a better one than its primitives give."""
-    tape, graph.tape = graph.tape, {}
+    tape = graph.tape
+    graph.tape = {}
     try:
         yield
     finally:
@@ -191,7 +192,8 @@ def total(x: Tensor, axes: Iterable[int]) -> Tensor:
     if shape == x.shape:
         return x
     groups = merge_broadcast(x.shape, shape)
-    before, after = merged(x.shape, groups), merged(shape, groups)
+    before = merged(x.shape, groups)
+    after = merged(shape, groups)
     reduced = x.graph.integers(np.flatnonzero(np.not_equal(before, after)))
     output = x.reshape(*before).apply("SUM", reduced, shape=after, options=options("Reducer", keepDims=True))
     return record(output.reshape(*shape), (x, lambda d: spread(d, x.shape)))

@@ -55,7 +55,8 @@ class TrainingVariables(Variables):
 
     def normalize(self, layer: str, x: Tensor) -> Tensor:
         """Normalize by the batch's statistics if ``live`` is 1, and else by the moving ones."""
-        gamma, beta = self.read(f"{layer}/gamma"), self.read(f"{layer}/beta")
+        gamma = self.read(f"{layer}/gamma")
+        beta = self.read(f"{layer}/beta")
         rows = x.reshape(-1, x.shape[-1])
         shares = self._live_shares(rows.shape[0])
         with untaped(self.graph):
@@ -95,7 +96,8 @@ class TrainingVariables(Variables):
         return used
 
     def _update(self, name: str, gradient: Tensor) -> None:
-        numbers, weight = self._numbers, self.load("w", name)
+        numbers = self._numbers
+        weight = self.load("w", name)
         g = (weight - self.load("a", name)) * numbers["mu"] + gradient
         if "clip" in numbers:
             squares = total((g * g).reshape(-1), [0])
@@ -104,7 +106,8 @@ class TrainingVariables(Variables):
             )
         first = self.load("f", name) * numbers["keep"] + g * numbers["take"]
         self._assign("f", name, first, SGD, ADAM)
-        move, kept = first * numbers["rate"] + g * numbers["fresh"], weight * self._kept
+        move = first * numbers["rate"] + g * numbers["fresh"]
+        kept = weight * self._kept
         self._assign("w", name, kept - move, SGD)
         second = self.load("s", name) * numbers["keep2"] + g * g * numbers["take2"]
         self._assign("s", name, second, ADAM)

@@ -62,7 +62,8 @@ class Base:
 
 def find_base(programs: Programs) -> tuple[Base | None, str]:
     """Return the base if it is worth caching, and how often it runs and why. The text is empty without a base."""
-    train, changing = programs.train, {piece.weight for piece in programs.pieces}
+    train = programs.train
+    changing = {piece.weight for piece in programs.pieces}
     learned = _following(
         train,
         lambda op: op.type == READ and train.slot(op) in changing,
@@ -201,10 +202,12 @@ def _inputs_of_head(programs: Programs, features: Collection[str]) -> tuple[str,
 
 def _depends_only_on_the_example(programs: Programs, base: Base) -> bool:
     """Return whether inference on one example gives the features that training gives it within a batch."""
-    rng, weights = np.random.default_rng(0), [tf.constant(np.asarray(each)) for each in programs.train.variables]
+    rng = np.random.default_rng(0)
+    weights = [tf.constant(np.asarray(each)) for each in programs.train.variables]
 
     def run(program: Program, feeds: list[Any]) -> list[Any]:
-        replay, unused = Replay(program.before(base.names), weights.__getitem__), [None] * len(program.inputs)
+        replay = Replay(program.before(base.names), weights.__getitem__)
+        unused = [None] * len(program.inputs)
         function = tf.function(lambda *given: replay.forward(*given, *unused[len(given) :]), autograph=False)
         return [each.numpy()[-1].astype(np.float64) for each in function(*feeds)]
 

@@ -29,7 +29,8 @@ def fitted(candidates: Sequence[Head], model: str) -> Head:
     Raises:
         CannotBuildError: the loss accepts none of the targets, or it mixes examples in a way that padding would change.
     """
-    rng, errors = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    errors = []
     output = candidates[0].output
     predicted = tf.constant(rng.uniform(0.1, 0.9, (_EXAMPLES, *output.shape)).astype(np.float32))
     for head in candidates:

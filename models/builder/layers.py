@@ -14,7 +14,8 @@ def layers_of(model: object) -> list[keras.Layer]:
     Keras lists a model's own layers only, and a layer may keep others in any attribute.
     """
     found: list[keras.Layer] = []
-    waiting, seen = deque([model]), set()
+    waiting = deque([model])
+    seen = set()
     while waiting:
         each = waiting.popleft()
         if id(each) in seen:

@@ -122,7 +122,8 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
     Raises:
         CannotBuildError: the loss or the task is not known, or they do not fit the model's output.
     """
-    model, names = interface.model, list(outputs)
+    model = interface.model
+    names = list(outputs)
     if hints.loss is None and type(model).train_step is not keras.Model.train_step:
         instead = "move its loss into compute_loss or add_loss, or specify a loss, for example --loss mse"
         raise _problem(model, "the model has a custom train_step, which devices cannot run", instead)
@@ -244,7 +245,9 @@ def _candidates(
     interface: Interface, head: Head, options: dict[str, Any], ending: Ending, hints: Hints
 ) -> Iterator[Head]:
     """Yield the head with each form of targets that its loss may take, the likeliest first."""
-    model, output, shape = interface.model, head.output, head.output.shape
+    model = interface.model
+    output = head.output
+    shape = head.output.shape
     if hints.objective == _FORECAST:
         _check_forecaster(interface, output)
         yield replace(head, output=replace(output, task=Task.REGRESSION, forecasts=True))
@@ -292,7 +295,8 @@ def _check_forecaster(interface: Interface, output: Output) -> None:
 
 
 def _task(output: Output, ending: Ending, hints: Hints, *, same: bool) -> Task:
-    loss, y = output.loss, hints.y
+    loss = output.loss
+    y = hints.y
     if hints.target_shape:
         return Task.CUSTOM
     if same and loss not in _NUMBERED | _ONE_HOT and ending is not Ending.SOFTMAX:

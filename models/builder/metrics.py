@@ -40,9 +40,11 @@ def read_metrics(model: Any, outputs: Sequence[Output]) -> tuple[tuple[Metric, .
             "The compiled metrics are not reported, because an argument of compile() has no get_config(). "
             "Name them in the setting `metrics`."
         ]
-    main, own = main_output(outputs), metric_of(outputs)
+    main = main_output(outputs)
+    own = metric_of(outputs)
     available = dict.fromkeys((own, *countable(main)))
-    found, notes = list[Metric](), list[str]()
+    found = list[Metric]()
+    notes = list[str]()
     for argument in ("metrics", "weighted_metrics"):
         for output, name, options in _entries(config.get(argument), outputs):
             key = name.lower().replace("_", "")

@@ -92,7 +92,8 @@ class Node:
 
     def parts(self, index: int) -> Sequence[Part]:
         """Return the parts that a weight is kept in; empty for one that is kept whole, or that others use too."""
-        program, tensor = self.replay.program, self.operation.inputs[index]
+        program = self.replay.program
+        tensor = self.operation.inputs[index]
         if tensor.op.type != READ or self.replay.split is None or len(program.uses[tensor.name]) > 1:
             return []
         return self.replay.split(program.slot(tensor.op))

@@ -44,7 +44,8 @@ class UniformNoise:
         """Draw float32 numbers in [0, 1) of a fixed shape."""
         self._calls += 1
         rng = np.random.default_rng(self._calls)
-        rows, columns = list(shape), 1
+        rows = list(shape)
+        columns = 1
         while len(rows) > 1 and columns < 16:
             columns *= rows.pop()
         a, b = (tf.reshape(self._rows(rng, rows), [-1, 1]) for _ in range(2))

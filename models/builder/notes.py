@@ -9,7 +9,8 @@ from fleetfed.models.builder.programs import Programs
 
 def notes_on(programs: Programs) -> list[str]:
     """Return one note for each difference."""
-    model, objective = programs.interface.model, programs.objective
+    model = programs.interface.model
+    objective = programs.objective
     notes = [*read_optimizer(model)[1], *read_metrics(model, objective.outputs)[1]]
     if programs.samples:
         notes.append("The model draws random numbers during inference. Inference and evaluation use their means.")

@@ -77,7 +77,8 @@ class Objective:
 
     def specs(self, batch: int | None) -> list[Any]:
         """Return the named specs of a batch: inputs, targets and weights."""
-        targets, weights = target_feeds(self.outputs).items(), weight_feeds(self.outputs).items()
+        targets = target_feeds(self.outputs).items()
+        weights = weight_feeds(self.outputs).items()
         return [
             *self.interface.feeds(batch),
             *(tf.TensorSpec((batch, *(each.target_shape or ())), each.target_dtype, name) for name, each in targets),
@@ -172,7 +173,9 @@ class Objective:
 
     def _counted(self, head: Head, batch: Batch) -> Tensor | None:
         """Return 0 for each padded step and ignored label, else 1, shape (n, steps); None if all steps count."""
-        output, steps, counted = head.output, math.prod(head.output.steps), None
+        output = head.output
+        steps = math.prod(head.output.steps)
+        counted = None
         if padding := output.padding:
             source = self.interface.inputs[padding.input]
             masked = math.prod(source.shape[: padding.axes])

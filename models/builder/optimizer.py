@@ -38,7 +38,8 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
     optimizer = getattr(optimizer, "inner_optimizer", optimizer)
     if optimizer is None:
         return None, []
-    name, kind = type(optimizer).__name__, _KINDS.get(type(optimizer))
+    name = type(optimizer).__name__
+    kind = _KINDS.get(type(optimizer))
     config = {key: getattr(optimizer, key, None) for key in (*_SHARED, *_SPECIFIC, *_UNSUPPORTED)}
     if kind == "adamw" and not optimizer.weight_decay:
         # In a plan, AdamW with a weight decay of 0 has the default one.

@@ -64,7 +64,8 @@ def rolled(trace: Trace) -> Iterator[dict[str, Scan]]:
         if mask is not None:
             mask = time_first(tf.cast(mask if len(mask.shape) == 3 else tf.expand_dims(mask, -1), tf.float32))
             output, _ = step([x[0] for x in sequences], states)
-            sequences, states = [*sequences, mask], [*states, _zeros(output.shape, tf.shape(mask)[1])]
+            sequences = [*sequences, mask]
+            states = [*states, _zeros(output.shape, tf.shape(mask)[1])]
             step = _masked(step)
         outputs, states = _scan(trace, scans, step, sequences, states, return_all_outputs)
         last = outputs[-1]
@@ -76,7 +77,8 @@ def rolled(trace: Trace) -> Iterator[dict[str, Scan]]:
         outputs = outputs if time_major else tf.transpose(outputs, [1, 0, *range(2, len(outputs.shape))])
         return last, outputs, keras.tree.pack_sequence_as(initial_states, states)
 
-    original, keras_rnn.rnn = keras_rnn.rnn, rnn
+    original = keras_rnn.rnn
+    keras_rnn.rnn = rnn
     try:
         yield scans
     finally:

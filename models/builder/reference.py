@@ -30,7 +30,8 @@ def gradients(
     Returns:
         The loss with all penalties, and a gradient per trainable weight; zeros where the loss does not depend on it.
     """
-    model, batch = objective.interface.model, tf.nest.map_structure(tf.constant, feeds)
+    model = objective.interface.model
+    batch = tf.nest.map_structure(tf.constant, feeds)
     drawn = noise.UniformNoise(float(step))
     with (
         noise.replaced(lambda s: drawn.uniform(list(map(int, s))), lambda s: drawn.normal(list(map(int, s)))),

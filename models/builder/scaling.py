@@ -54,7 +54,8 @@ def find_scalings(interface: Interface) -> list[Scaling]:
     """Return how the model treats each of its inputs."""
     specs = interface.feeds(2)
     traced = tf.compat.v1.wrap_function(lambda *feeds: keras.tree.flatten(interface.call(feeds, training=False)), specs)
-    feeds, found = traced.inputs[: len(specs)], []
+    feeds = traced.inputs[: len(specs)]
+    found = []
     for feed in feeds:
         ends = _before_weights(traced.graph, feed) if feed.dtype.is_floating else []
         if not ends:
@@ -71,7 +72,9 @@ def find_scalings(interface: Interface) -> list[Scaling]:
 
 def _before_weights(graph: Any, feed: Tensor) -> list[Tensor]:
     """Return the tensors in which an input first meets weights."""
-    early, late, ends = {feed.name}, set(), []
+    early = {feed.name}
+    late = set()
+    ends = []
     for operation in graph.get_operations():
         outputs = {tensor.name for tensor in operation.outputs if tensor.dtype.is_floating or tensor.dtype.is_complex}
         reached = [tensor for tensor in operation.inputs if tensor.name in early]
@@ -94,7 +97,8 @@ def _judge(at_zero: Any, at_one: Any, *, normalizes: bool) -> Scaling:
     changed = np.isfinite(at_zero + at_one) & (np.abs(at_one - at_zero) > (1e-4 if normalizes else 0))
     if not changed.any():
         return Scaling.OTHER
-    gain, offset = np.abs(at_one - at_zero)[changed], np.abs(at_zero)[changed]
+    gain = np.abs(at_one - at_zero)[changed]
+    offset = np.abs(at_zero)[changed]
     if ((gain < _MIN_GAIN) | (offset > _MAX_OFFSET * gain)).all():
         return Scaling.RAW
     plain = (gain >= _MIN_GAIN) & (gain <= _MAX_GAIN) & (offset <= _MAX_OFFSET)

@@ -94,7 +94,8 @@ class Signatures:
             signature.__name__ = name
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
-        batch, adam = examples(self._programs.batch), dict.fromkeys(ADAM_CONSTANTS, number)
+        batch = examples(self._programs.batch)
+        adam = dict.fromkeys(ADAM_CONSTANTS, number)
         functions = [
             function("infer", self._infer, *inputs(None)),
             function("evaluate", self._evaluate, *examples(None)),
@@ -159,7 +160,8 @@ class Signatures:
     def _evaluate(self, *given: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
         program, feeds, features = self._head(self._programs.judge, given)
-        results, count = Replay(program, self._read, split=self._split).forward(*feeds, *features), len(objective.heads)
+        results = Replay(program, self._read, split=self._split).forward(*feeds, *features)
+        count = len(objective.heads)
         return objective.evaluation(objective.named(feeds), results[:count], results[count:])
 
     def _train(self, *given: Tensor, **numbers: Tensor) -> dict[str, Tensor]:

@@ -87,7 +87,8 @@ def choose_standardization(programs: Programs, statistics: Statistics | Path | N
     Raises:
         ConfigError: The statistics cannot be read, or the model cannot use them.
     """
-    first, output = programs.interface.inputs[0], main_output(programs.objective.outputs)
+    first = programs.interface.inputs[0]
+    output = main_output(programs.objective.outputs)
     if statistics is None:
         if not output.forecasts:
             return None
@@ -115,7 +116,8 @@ def _can_scale_targets(programs: Programs) -> bool:
 
 def _standardized_input(programs: Programs, mean: Any, variance: Any) -> Input:
     """Return the model's only input with the mean and standard deviation of each feature."""
-    interface, first = programs.interface, programs.interface.inputs[0]
+    interface = programs.interface
+    first = programs.interface.inputs[0]
     output = main_output(programs.objective.outputs)
     returns_rows = output.forecasts or output.autoencodes or output.task is Task.RECONSTRUCTION
     if programs.takes_whole_numbers() != [False]:

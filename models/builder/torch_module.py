@@ -96,7 +96,9 @@ def _default_name(module: Any) -> str:
 
 def _read_tensors(module: Any, *, without: Collection[str]) -> tuple[dict[str, Array], dict[str, str]]:
     """Return copies of a module's tensors, and the first name of a tied tensor for each of its further names."""
-    arrays, aliases, first = {}, {}, dict[int, str]()
+    arrays = {}
+    aliases = {}
+    first = dict[int, str]()
     for key, tensor in module.state_dict(keep_vars=True).items():
         if key in without:
             continue

@@ -86,13 +86,16 @@ class Program:
         """Return the program of a function that an operation calls, such as a branch of `tf.cond`."""
         program = Program.__new__(Program)
         program._alive, inputs, outputs = functions.rebuild(name, self.functions)
-        program.functions, program.scans, program.constants = self.functions, self.scans, {}
+        program.functions = self.functions
+        program.scans = self.scans
+        program.constants = {}
         program._set_up(program._alive, inputs, outputs, {}, frozenset())
         return program
 
     def before(self, names: Sequence[str]) -> Program:
         """Return the part that computes these tensors from the same inputs."""
-        part, tensors = copy.copy(self), self.tensors
+        part = copy.copy(self)
+        tensors = self.tensors
         part.outputs = [tensors[name] for name in names]
         part.operations = part._needed([op for op in self.operations if op.outputs])
         return part
@@ -100,7 +103,8 @@ class Program:
     def after(self, names: Sequence[str]) -> Program:
         """Return the part that is left if these tensors are given, as further inputs."""
         part = copy.copy(self)
-        part._whole, part.inputs = self, [*self.inputs, *names]
+        part._whole = self
+        part.inputs = [*self.inputs, *names]
         part.operations = part._needed(self.operations)
         return part
 
@@ -205,7 +209,8 @@ def _in_place() -> Iterator[None]:
     def plain(body: Any = None, **_: Any) -> Any:
         return body or (lambda body: body)
 
-    original, tf.function = tf.function, plain
+    original = tf.function
+    tf.function = plain
     try:
         yield
     finally:

@@ -119,7 +119,9 @@ class _Verification:
 
     def _compare_gradients(self, built: Model, count: int) -> None:
         """Compare loss, gradients and moving statistics for a batch with this many real examples."""
-        what, errors, limit = "", np.inf, TOLERANCE
+        what = ""
+        errors = np.inf
+        limit = TOLERANCE
         for draw in range(_DRAWS):
             feeds = self._examples(draw)
             w = np.random.default_rng(draw).uniform(0.5, 1.5, self._card.batch).astype(np.float32)
@@ -226,7 +228,8 @@ class _Verification:
     def _examples(self, seed: int) -> tuple[Array, Array]:
         """Return a batch of random inputs and targets, as `Model` takes them."""
         rng = np.random.default_rng([seed, 0xDA7A])
-        batch, card = self._card.batch, self._card
+        batch = self._card.batch
+        card = self._card
         feeds: list[Array] = []
         tokens = [getattr(layer, "input_dim", getattr(layer, "num_tokens", None)) for layer in layers_of(self._model)]
         most = min((count for count in tokens if isinstance(count, int)), default=256)

@@ -55,7 +55,8 @@ class Comparison:
 
     def measure(self, run: Callable[[Iterable[Array]], Iterable[Array]]) -> dict[str, float]:
         """Return a model's scores by name, the main one first. ``run`` yields its outputs for each batch."""
-        data, objects = self._data, self._card.objects
+        data = self._data
+        objects = self._card.objects
         if objects is None:
             (outputs,) = run([self.x])
             score = self.score_outputs(outputs)
@@ -103,7 +104,8 @@ def predict(file: bytes, x: Array) -> Array:
     """
     runner = interpreter_of(file).get_signature_runner("infer")
     inputs = runner.get_input_details()
-    details, results = runner.get_output_details(), []
+    details = runner.get_output_details()
+    results = []
     for example in x:
         parts = {name: example if x.dtype.names is None else example[name] for name in inputs}
         fed = {name: quantized(part, inputs[name])[None] for name, part in parts.items()}

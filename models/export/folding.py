@@ -37,7 +37,8 @@ def variables_of(model: Any) -> dict[bytes, NDArray[Any]]:
         graph = Graph(model, index)
         producers = graph.producers()
         for each in graph.operators(Operator.ASSIGN_VARIABLE):
-            handle, values = producers.get(int(each.inputs[0])), graph.constant(int(each.inputs[1]))
+            handle = producers.get(int(each.inputs[0]))
+            values = graph.constant(int(each.inputs[1]))
             if handle is not None and values is not None:
                 found[handle.builtinOptions.sharedName] = values
     return found
@@ -143,9 +144,14 @@ def _compute(graph: Graph, *, unpack: bool) -> None:
 
 def _run(graph: Graph, operators: list[Any], outputs: list[int]) -> list[NDArray[Any]]:
     """Let the runtime compute the operators that need no input, so that none has to be implemented here."""
-    model, body = copy.copy(graph.model), copy.copy(graph.body)
-    body.operators, body.inputs, body.outputs = operators, [], outputs
-    model.subgraphs, model.signatureDefs, model.metadata = [body], None, None
+    model = copy.copy(graph.model)
+    body = copy.copy(graph.body)
+    body.operators = operators
+    body.inputs = []
+    body.outputs = outputs
+    model.subgraphs = [body]
+    model.signatureDefs = None
+    model.metadata = None
     interpreter = interpreter_of(encode(model))
     interpreter.allocate_tensors()
     interpreter.invoke()

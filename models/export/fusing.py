@@ -33,7 +33,8 @@ def fuse(graph: Graph) -> None:
 def _make_dense(graph: Graph, operator: Any, turned: dict[int, int]) -> None:
     """Make a dense layer of a product with a constant matrix, which ``turned`` leads to its transpose."""
     left, right = (int(tensor) for tensor in operator.inputs)
-    kernel, options = graph.constant(right), operator.builtinOptions
+    kernel = graph.constant(right)
+    options = operator.builtinOptions
     if kernel is None or kernel.ndim != 2 or kernel.dtype != np.float32 or options.adjX:
         return
     if right not in turned:
@@ -41,7 +42,8 @@ def _make_dense(graph: Graph, operator: Any, turned: dict[int, int]) -> None:
     dense = schema.FullyConnectedOptionsT()
     dense.keepNumDims = len(graph.body.tensors[left].shape) > 2
     operator.inputs = [left, turned[right], -1]
-    operator.builtinOptions, operator.builtinOptionsType = dense, schema.BuiltinOptions.FullyConnectedOptions
+    operator.builtinOptions = dense
+    operator.builtinOptionsType = schema.BuiltinOptions.FullyConnectedOptions
     operator.opcodeIndex = graph.code(Operator.FULLY_CONNECTED, 5 if dense.keepNumDims else 1)
 
 
@@ -58,14 +60,17 @@ def _make_convolution(graph: Graph, dense: Any) -> None:
     if source.shape[3] != kernel.shape[1]:
         return
     options = schema.Conv2DOptionsT()
-    options.padding, options.strideW, options.strideH = schema.Padding.VALID, 1, 1
+    options.padding = schema.Padding.VALID
+    options.strideW = 1
+    options.strideH = 1
     dense.inputs = [
         int(before.inputs[0]),
         graph.add_constant(kernel[:, None, None, :]),
         graph.add_constant(np.zeros(len(kernel), np.float32)),
     ]
     dense.outputs = after.outputs
-    dense.builtinOptions, dense.builtinOptionsType = options, schema.BuiltinOptions.Conv2DOptions
+    dense.builtinOptions = options
+    dense.builtinOptionsType = schema.BuiltinOptions.Conv2DOptions
     dense.opcodeIndex = graph.code(Operator.CONV_2D, 1)
     graph.remove([after] if graph.uses(int(before.outputs[0])) else [before, after])
 
@@ -113,7 +118,8 @@ def _apply(graph: Graph, product: Any, following: Any, kind: int) -> bool:
     if kind == Operator.MUL:
         shape = [1] * kernel.ndim
         shape[axis] = channels
-        kernel_tensor, bias = graph.add_constant(kernel * values.reshape(shape)), bias * values
+        kernel_tensor = graph.add_constant(kernel * values.reshape(shape))
+        bias = bias * values
     else:
         bias = bias + (values if kind == Operator.ADD else -values)
     product.inputs = [int(product.inputs[0]), kernel_tensor, graph.add_constant(bias)]

@@ -63,12 +63,14 @@ class Graph:
 
     def make_constant(self, tensor: int, values: NDArray[Any]) -> None:
         """Let a tensor hold values from now on."""
-        entry, buffer = self.body.tensors[tensor], schema.BufferT()
+        entry = self.body.tensors[tensor]
+        buffer = schema.BufferT()
         buffer.data = np.frombuffer(np.ascontiguousarray(values).tobytes(), np.uint8)
         self.model.buffers.append(buffer)
         entry.buffer = len(self.model.buffers) - 1
         entry.type = next(number for number, dtype in _TYPES.items() if dtype == values.dtype)
-        entry.shape, entry.shapeSignature = np.asarray(values.shape, np.int32), None
+        entry.shape = np.asarray(values.shape, np.int32)
+        entry.shapeSignature = None
 
     def add_constant(self, values: NDArray[Any]) -> int:
         """Add a tensor with values; return its number."""
@@ -139,7 +141,8 @@ def interpreter_of(data: bytes) -> Any:
 
 def constants(data: bytes) -> tuple[TensorSlot, ...]:
     """Find the float32 constants of a file, in the order of their offsets."""
-    root, start = schema.Model.GetRootAsModel(data, 0), address_of(np.frombuffer(data, np.uint8))
+    root = schema.Model.GetRootAsModel(data, 0)
+    start = address_of(np.frombuffer(data, np.uint8))
     found: dict[int, tuple[int, ...]] = {}
     for graph in (root.Subgraphs(index) for index in range(root.SubgraphsLength())):
         for tensor in (graph.Tensors(index) for index in range(graph.TensorsLength())):

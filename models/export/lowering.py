@@ -24,7 +24,8 @@ def _replace_expansions(graph: Graph) -> None:
         if result.type in (schema.TensorType.BOOL, schema.TensorType.INT32) and np.count_nonzero(shape < 0) <= 1:
             each.opcodeIndex = graph.code(Operator.RESHAPE, 1)
             each.inputs = [int(each.inputs[0]), graph.add_constant(shape)]
-            each.builtinOptionsType, each.builtinOptions = schema.BuiltinOptions.NONE, None
+            each.builtinOptionsType = schema.BuiltinOptions.NONE
+            each.builtinOptions = None
 
 
 def _replace_selects(graph: Graph) -> None:
@@ -32,7 +33,8 @@ def _replace_selects(graph: Graph) -> None:
 
     `Embedding` and ``take`` use this expression to count negative indices from the end.
     """
-    producers, tensors = graph.producers(), graph.body.tensors
+    producers = graph.producers()
+    tensors = graph.body.tensors
     for select in graph.operators(Operator.SELECT, Operator.SELECT_V2):
         condition, shifted, values = map(int, select.inputs)
         add = producers.get(shifted)
@@ -41,12 +43,15 @@ def _replace_selects(graph: Graph) -> None:
         if tensors[shifted].type != schema.TensorType.INT32 or [*tensors[condition].shape] != [*tensors[shifted].shape]:
             continue
         tensors.append(copy.copy(tensors[shifted]))
-        cast, product = schema.OperatorT(), schema.OperatorT()
+        cast = schema.OperatorT()
+        product = schema.OperatorT()
         cast.opcodeIndex, cast.inputs, cast.outputs = graph.code(Operator.CAST, 1), [condition], [len(tensors) - 1]
         product.opcodeIndex = graph.code(Operator.MUL, 1)
-        product.inputs, product.outputs = [*cast.outputs, int(add.inputs[1])], [shifted]
+        product.inputs = [*cast.outputs, int(add.inputs[1])]
+        product.outputs = [shifted]
         product.builtinOptionsType, product.builtinOptions = schema.BuiltinOptions.MulOptions, schema.MulOptionsT()
-        add.inputs, add.outputs = [values, shifted], select.outputs
+        add.inputs = [values, shifted]
+        add.outputs = select.outputs
         graph.remove([add])
         place = graph.body.operators.index(select)
         graph.body.operators[place : place + 1] = [cast, product, add]

@@ -43,7 +43,8 @@ def remove_standardization(graph: Graph, card: ModelCard) -> None:
     Raises:
         ConfigError: The converter has merged the standardization with other operators.
     """
-    first, forecasts = card.inputs[0], card.output.forecasts
+    first = card.inputs[0]
+    forecasts = card.output.forecasts
     if first.std:
         if forecasts:
             _remove_last_row(graph)
@@ -89,8 +90,10 @@ def _bypass(graph: Graph, candidates: Iterable[Any]) -> None:
             "train a model without --standardize on standardized data"
         )
     graph.remove([operator])
-    source, result = int(operator.inputs[0]), int(operator.outputs[0])
-    moved, tensors = {result: source}, graph.body.tensors
+    source = int(operator.inputs[0])
+    result = int(operator.outputs[0])
+    moved = {result: source}
+    tensors = graph.body.tensors
     if result in graph.body.outputs:
         # The quantizer drops a signature whose output has no name.
         tensors[source].name = tensors[result].name

@@ -41,7 +41,8 @@ class Description:
 
     def inputs(self, *, is_trained: bool) -> tuple[Input, ...]:
         """Return the inputs as the card will have them. Raise `ConfigError` if the options do not fit."""
-        network, options = self._original, self._options
+        network = self._original
+        options = self._options
         inputs = list(describe_inputs(network))
         if options.card is not None and len(options.card.inputs) == len(inputs):
             known = {each.name: each for each in options.card.inputs}
@@ -66,11 +67,14 @@ class Description:
 
     def outputs(self, network: Network) -> list[End]:
         """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
-        options, card = self._options, self._options.card
-        task, names = options.objective, tuple(options.class_names)
+        options = self._options
+        card = self._options.card
+        task = options.objective
+        names = tuple(options.class_names)
         keeps_outputs = not (options.has_new_head or options.outputs)
         if card is not None and len(card.outputs) == 1 and card.classes and keeps_outputs:
-            task, names = task or card.task, names or card.class_names
+            task = task or card.task
+            names = names or card.class_names
         ends = describe_outputs(network, task, options.y)
         main = _main_end(ends)
         # Without a softmax or targets, only class names show that an output holds logits.
@@ -88,7 +92,8 @@ class Description:
 
     def object_names(self, classes: int) -> tuple[str, ...]:
         """Return an object detector's class names, if any. Raise `ConfigError` if the given ones do not fit."""
-        names, earlier_notes = tuple(self._options.class_names), len(self.notes)
+        names = tuple(self._options.class_names)
+        earlier_notes = len(self.notes)
         # TensorFlow's label maps begin with the background.
         for count in (classes + 1, classes):
             if not names:

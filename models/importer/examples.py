@@ -50,7 +50,8 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[s
 
 def random_examples(inputs: Sequence[Input], count: int) -> Array:
     """Return random examples within the inputs' ranges, or between 0 and 1, as `Model` takes them."""
-    rng, parts = np.random.default_rng(0), {}
+    rng = np.random.default_rng(0)
+    parts = {}
     for each in inputs:
         low, high = each.range or (0, 1)
         shape = count, *each.shape

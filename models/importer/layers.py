@@ -80,7 +80,8 @@ def find_layers(network: Network) -> list[Layer]:
     for node in network.nodes:
         for tensor in node.inputs:
             readers[tensor].append(node)
-    layers, added = [], {ABSENT}
+    layers = []
+    added = {ABSENT}
     for nodes in users.values():
         weights = {}
         for role, place in _ROLES[nodes[0].kind].items():

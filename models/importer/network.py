@@ -78,7 +78,8 @@ class Network:
         used = {tensor for node in nodes for tensor in node.inputs}
         inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
         # Training a constant that the rest of the file reads too would change that rest.
-        tensors, kept = list(self.tensors), {node.number for node in nodes}
+        tensors = list(self.tensors)
+        kept = {node.number for node in nodes}
         for node in self.nodes:
             if node.number not in kept:
                 for shared in used.intersection(node.inputs) - {ABSENT}:
@@ -111,7 +112,9 @@ def parse_original(data: bytes | bytearray) -> Any:
     model = parse(data)
     for buffer in model.buffers:
         if buffer.offset > 1:
-            buffer.data, buffer.offset, buffer.size = np.frombuffer(data, np.uint8, buffer.size, buffer.offset), 0, 0
+            buffer.data = np.frombuffer(data, np.uint8, buffer.size, buffer.offset)
+            buffer.offset = 0
+            buffer.size = 0
     return model
 
 
@@ -151,12 +154,14 @@ def _read(model: Any) -> Network:
 
 def _stored(model: Any, number: int, tensor: Any) -> Stored:
     name = _text(tensor.name) or str(number)
-    shape, dtype = _integers(tensor.shape), _DTYPES.get(tensor.type, _UNKNOWN)
+    shape = _integers(tensor.shape)
+    dtype = _DTYPES.get(tensor.type, _UNKNOWN)
     if tensor.sparsity is not None:
         dtype = _UNKNOWN
     if dtype == _UNKNOWN:
         return Stored(name=name, shape=shape, dtype=dtype)
-    content, raw = model.buffers[tensor.buffer].data, None
+    content = model.buffers[tensor.buffer].data
+    raw = None
     try:
         if content is not None and len(content):
             raw = np.frombuffer(content, dtype).reshape(shape)
@@ -193,7 +198,8 @@ def _node(model: Any, number: int, operator: Any, tensors: int) -> Node:
     code = kind_of(model, operator)
     custom = _text(model.operatorCodes[operator.opcodeIndex].customCode)
     is_custom = code == schema.BuiltinOperator.CUSTOM
-    inputs, outputs = _integers(operator.inputs), _integers(operator.outputs)
+    inputs = _integers(operator.inputs)
+    outputs = _integers(operator.outputs)
     if not all(ABSENT <= each < tensors for each in inputs) or not all(0 <= each < tensors for each in outputs):
         raise ValueError(f"operator {number} refers to a tensor that does not exist")
     return Node(

@@ -62,7 +62,9 @@ def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequen
 
 def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
     """Return a function that computes each layer's pixels before the activation, for one example."""
-    file, names, measured = File(), {layer.nodes[0].number: layer.name for layer in layers}, {}
+    file = File()
+    names = {layer.nodes[0].number: layer.name for layer in layers}
+    measured = {}
     graph = Graph(file)
 
     def measure(node: Node, y: Tensor) -> Tensor:

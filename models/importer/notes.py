@@ -43,7 +43,8 @@ def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, o
             low, high = network.tensors[number].limits
             yield f"Input {each.name} takes unquantized values from {low:.4g} to {high:.4g}."
     for end in ends:
-        output, stored = end.output, network.tensors[end.tensor]
+        output = end.output
+        stored = network.tensors[end.tensor]
         if output.autoencodes:
             yield f"Output {output.name} learns as an autoencoder, or as a regression if the data has targets."
         elif output.task is Task.REGRESSION and not options.objective:

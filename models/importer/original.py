@@ -99,13 +99,16 @@ def settled(network: Network, computed: dict[int, Array], varying: Collection[in
 def _shortened(data: bytes, inputs: list[int], outputs: list[int]) -> bytes:
     model = parse_original(data)
     body = model.subgraphs[0]
-    body.inputs, body.outputs = inputs, outputs
+    body.inputs = inputs
+    body.outputs = outputs
     body.operators = needed_operators([each for each in body.operators if each.outputs is not None], outputs)
     codes: dict[int, int] = {}
     for operator in body.operators:
         operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
     model.operatorCodes = [model.operatorCodes[old] for old in codes]
-    model.subgraphs, model.signatureDefs, model.metadata = [body], None, None
+    model.subgraphs = [body]
+    model.signatureDefs = None
+    model.metadata = None
     return encode(model)
 
 

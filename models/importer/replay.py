@@ -79,7 +79,8 @@ class Replay:
         Raises:
             ConfigError: an operator has a form that its rule does not cover.
         """
-        numbers, nodes = list(tensors), []
+        numbers = list(tensors)
+        nodes = []
         wanted = set(numbers)
         for node in reversed(self._network.nodes):
             missing = wanted.intersection(node.outputs).difference(self._known)

@@ -90,7 +90,8 @@ class Trainable:
             gain = np.asarray(gains[tensor], np.float32) if tensor in gains else gain_of(self._network, layer, role)
             if layer.filters:
                 filters = self._filters[tensor] = list(layer.filters)
-                values, gain = values[filters], gain[filters] if gain.ndim else gain
+                values = values[filters]
+                gain = gain[filters] if gain.ndim else gain
             self._trained[tensor] = f"{layer.name}/{role}", gain
             self._weights[f"{layer.name}/{role}"] = Weight(np.atleast_1d(values / gain))
         if is_normalized:
@@ -126,7 +127,8 @@ class Trainable:
 
     def _with_frozen_filters(self, tensor: int, trained: Tensor) -> Tensor:
         """Return a whole weight, in which only some filters learn."""
-        original, filters = self._network.tensors[tensor].values(), self._filters[tensor]
+        original = self._network.tensors[tensor].values()
+        filters = self._filters[tensor]
         frozen = np.delete(np.arange(len(original)), filters)
         joined = concatenate([trained, Tensor.of(trained.graph, original[frozen])], 0)
         return take(joined, 0, np.argsort([*filters, *frozen]))

@@ -60,7 +60,8 @@ def verify_scores(
 
 def _score_error(model: Model, ends: Sequence[End], x: Array, runs: Sequence[Mapping[int, Array]]) -> float:
     """Return the largest relative error of an output, on the examples for which ``runs`` has the original's tensors."""
-    found, errors = model.infer(x[: len(runs)]), []
+    found = model.infer(x[: len(runs)])
+    errors = []
     for end in ends:
         expected = np.stack([run[end.tensor].reshape(end.output.shape) for run in runs])
         if not np.isfinite(expected).all():
@@ -99,7 +100,8 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
     for node in nodes:
         is_quantized = any(network.tensors[each].grid for each in node.inputs)
         for number in node.outputs:
-            grid, expected = network.tensors[number].grid, fed[number].astype(np.float64)
+            grid = network.tensors[number].grid
+            expected = fed[number].astype(np.float64)
             size = float(np.linalg.norm(expected))
             limit = size * (_QUANTIZED_TOLERANCE if is_quantized else _FLOAT_TOLERANCE) + 1e-5
             if grid is not None:
@@ -136,7 +138,8 @@ def verify_gradient(model: Model, x: Array) -> float:
     Raises:
         ConfigError: that is not close to 1 for any length of the step.
     """
-    card, start = model.card, model.get_weights()
+    card = model.card
+    start = model.get_weights()
     y = random_targets(card, len(x), np.random.default_rng(0))
     loss, gradient = model.gradients(x, y, np.ones(len(x), np.float32), optimizer=Sgd(live_statistics=False))
     length = float(np.linalg.norm(gradient.astype(np.float64)))

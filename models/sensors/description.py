@@ -89,7 +89,8 @@ def build(path: Path, seed: int = 0) -> BuiltModel:
     """
     if not path.is_file():
         raise ConfigError(f"{path}: no such file")
-    description, name = config.load(Description, path), valid_name(path.stem)
+    description = config.load(Description, path)
+    name = valid_name(path.stem)
     check_names(name, description.classes, len(description.classes))
     if description.model in BUILT_IN:
         extras.require("coordinator", "ai_edge_litert", purpose="building a model")

@@ -90,7 +90,8 @@ def _forecaster(series: Series, window: int) -> Program:
 
     All channels share one network, which gets the channel's number as a one-hot vector.
     """
-    channels, widths = len(series.channels), _widths(series)
+    channels = len(series.channels)
+    widths = _widths(series)
     inputs = _RECENT_ROWS + _BLOCKS + DAY_ROWS + channels
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
@@ -132,11 +133,13 @@ def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
     """Return a model of five statistics of each channel."""
     channels = len(series.channels)
     if find_normal_class(classes) is None:
-        scaling, widths = Scaling.OTHER, _widths(series)
+        scaling = Scaling.OTHER
+        widths = _widths(series)
         centers = np.array([np.mean(channel.range) for channel in series.channels], np.float32)
     else:
         # A fault often moves a channel by a tiny part of its range, and by less than machines differ.
-        scaling, widths = Scaling.DEVICE, np.full(channels, DEVIATIONS_IN_RANGE, np.float32)
+        scaling = Scaling.DEVICE
+        widths = np.full(channels, DEVIATIONS_IN_RANGE, np.float32)
         centers = np.zeros(channels, np.float32)
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:

@@ -94,7 +94,8 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
     alarms = []
     for name, results in backtest.results[kind].items():
         log = backtest.logs[name]
-        faults, after = faults_of(log), _aftermath(backtest, log)
+        faults = faults_of(log)
+        after = _aftermath(backtest, log)
         for first, end in _runs(results["alarm"]):
             since = float(results["time"][first])
             before = float(results["time"][end - 1]) + log.series.period
@@ -125,7 +126,9 @@ def summarize(backtest: Backtest) -> Summary:
 
 def count_alarms(backtest: Backtest, kind: str) -> Figures:
     """Return the figures for one entry of `Backtest.results`."""
-    watched, in_faults, outside_faults = [], [], []
+    watched = []
+    in_faults = []
+    outside_faults = []
     delays: list[float | None] = []
     longest = 0.0
     for name, everything in backtest.results[kind].items():
@@ -138,7 +141,8 @@ def count_alarms(backtest: Backtest, kind: str) -> Figures:
         outside_faults.append(results["alarm"][is_normal])
         for first, end in _runs(results["alarm"] & is_normal):
             longest = max(longest, float(results["time"][end - 1] - results["time"][first]) + log.series.period)
-    results, alarms = np.concatenate(watched), list_alarms(backtest, kind)
+    results = np.concatenate(watched)
+    alarms = list_alarms(backtest, kind)
     period = next(iter(backtest.logs.values())).series.period
     days = max(len(results), 1) * period / DAY
     found = [each for each in delays if each is not None]

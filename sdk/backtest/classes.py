@@ -88,7 +88,8 @@ def true_classes(backtest: Backtest, name: str) -> Array:
 
     A scored window has no gap, lies within one label, and holds no row from before its model's release.
     """
-    log, times = backtest.logs[name], backtest.times
+    log = backtest.logs[name]
+    times = backtest.times
     period = log.series.period
     rows = np.rint(backtest.results[FLEET][name]["time"] / period).astype(np.int64)
     is_complete = np.isfinite(log.grid.values(rows)).all(axis=1)
@@ -104,7 +105,9 @@ def true_classes(backtest: Backtest, name: str) -> Array:
 def _count(truths: Mapping[str, Array], answers: Mapping[str, Array], names: tuple[str, ...]) -> ClassFigures:
     pairs = {name: np.stack([each, answers[name]])[:, each >= 0] for name, each in truths.items()}
     truth, answer = np.concatenate(list(pairs.values()), axis=1)
-    windows, named, false = {}, {}, {}
+    windows = {}
+    named = {}
+    false = {}
     for number, name in enumerate(names):
         has_class = truth == number
         if has_class.any():
@@ -135,7 +138,8 @@ def _described(figures: ClassFigures, backtest: Backtest) -> dict[str, str]:
 
 def _check_labels(backtest: Backtest) -> list[str]:
     """Return warnings about classes that never trained, and about labels that name no class."""
-    card, warnings = backtest.run.card, []
+    card = backtest.run.card
+    warnings = []
     if untaught := [name for number, name in enumerate(class_names(card)) if not backtest.taught[number]]:
         warnings.append(
             f"no window of {first_names(untaught)} has trained. Rows without a label never train. Label such rows, "

@@ -99,7 +99,9 @@ def read_exports(
     if series is None:
         description, period, channels = propose(list(joined.values()), units, hints, notes)
     else:
-        description, period, channels = "", series.period, series.names
+        description = ""
+        period = series.period
+        channels = series.names
     machines = {}
     incomplete = []
     for name, readings in joined.items():

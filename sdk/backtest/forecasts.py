@@ -45,12 +45,15 @@ def summarize(backtest: Backtest) -> Summary:
     series = series_of(backtest.run.card)
     ahead = format_duration(series.horizon * series.period)
     sums: dict[str, dict[str, Array]] = {kind: {} for kind in (*backtest.results, LAST_VALUE)}
-    unanswered, count = dict.fromkeys(sums, 0), 0
+    unanswered = dict.fromkeys(sums, 0)
+    count = 0
     for name, log in backtest.logs.items():
         rows = np.rint(backtest.results[FLEET][name]["time"] / series.period).astype(np.int64)
-        last, truth = log.grid.values(rows), log.grid.values(rows + series.horizon)
+        last = log.grid.values(rows)
+        truth = log.grid.values(rows + series.horizon)
         is_scored = np.isfinite(last - truth).all(axis=1) & (rows + series.horizon <= log.rows[-1])
-        last, truth = last[is_scored], truth[is_scored].astype(np.float64)
+        last = last[is_scored]
+        truth = truth[is_scored].astype(np.float64)
         count += len(truth)
         sums[LAST_VALUE][name] = np.abs(last - truth).sum(axis=0)
         for kind, machines in backtest.results.items():

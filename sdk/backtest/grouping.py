@@ -76,7 +76,8 @@ def _directory_name(directory: Path, root: Path) -> str:
 def _compete(first: Part, second: Part) -> bool:
     """Return whether two parts give a channel different readings for over a tenth of the shorter one's time."""
     for name in first.readings.keys() & second.readings.keys():
-        ours, theirs = first.readings[name], second.readings[name]
+        ours = first.readings[name]
+        theirs = second.readings[name]
         (start, end), (other_start, other_end) = first.spans[name], second.spans[name]
         overlap = min(end, other_end) - max(start, other_start)
         if overlap <= min(end - start, other_end - other_start) / 10:

@@ -85,7 +85,8 @@ def _objection(readings: list[Array], machines: int) -> str:
     if 2 * len(readings) <= machines:
         return "missing on many machines"
     changes = np.concatenate([np.diff(each["value"]) for each in readings])
-    rises, falls = np.sum(changes > 0), np.sum(changes < 0)
+    rises = np.sum(changes > 0)
+    falls = np.sum(changes < 0)
     if not rises and not falls:
         return "constant at first"
     # One rise from zero is a switch that was turned on.

@@ -115,7 +115,8 @@ def replay(
     Raises:
         ConfigError: the model describes no channels, or no machine has enough complete windows.
     """
-    card, series = start.card, series_of(start.card)
+    card = start.card
+    series = series_of(start.card)
     logs, problems = _usable_logs(recordings, series, options.data)
     spans = {name: log.span for name, log in logs.items()}
     least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
@@ -161,7 +162,10 @@ class _Fleet:
         options: Options,
         stand_in: _NoModel | None = None,
     ) -> None:
-        self._logs, self._times, self._options, self._stand_in = logs, times, options, stand_in
+        self._logs = logs
+        self._times = times
+        self._options = options
+        self._stand_in = stand_in
         self._version = 0
         self.run = start
         self.taught = Counter[int]()
@@ -217,7 +221,8 @@ class _Fleet:
 def _usable_logs(
     recordings: Mapping[str, Recording], series: Series, config: DataConfig
 ) -> tuple[dict[str, MachineLog], list[str]]:
-    logs, problems = {}, []
+    logs = {}
+    problems = []
     for name, recording in recordings.items():
         try:
             logs[name] = MachineLog(name, recording, series, config)

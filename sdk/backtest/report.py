@@ -158,9 +158,13 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
     from matplotlib.dates import ConciseDateFormatter
     from matplotlib.figure import Figure
 
-    log, results, card = backtest.logs[name], backtest.results[FLEET][name], backtest.run.card
-    period, horizon = log.series.period, log.series.horizon
-    since, before = max(since, log.span[0]), min(before, log.span[1])
+    log = backtest.logs[name]
+    results = backtest.results[FLEET][name]
+    card = backtest.run.card
+    period = log.series.period
+    horizon = log.series.horizon
+    since = max(since, log.span[0])
+    before = min(before, log.span[1])
     rows = log.rows_between(since, before)
     shown = results[(results["time"] >= since) & (results["time"] < before)]
     bins = _Bins(since - period / 2, period * np.ceil((before - since) / period / _BINS))

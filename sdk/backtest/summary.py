@@ -50,6 +50,7 @@ def percent(share: float | None) -> str:
 def verdict(fleet: Mapping[str, float], alone: Mapping[str, float]) -> str:
     """Return a sentence on whether federation pays, from each machine's score. A higher score is better."""
     gains = [fleet[name] - alone[name] for name in fleet]
-    better, worse = sum(each > _NOTICEABLE for each in gains), sum(each < -_NOTICEABLE for each in gains)
+    better = sum(each > _NOTICEABLE for each in gains)
+    worse = sum(each < -_NOTICEABLE for each in gains)
     counts = f"Of {len(gains)} scored machines, {better} do better in the fleet than alone, and {worse} do worse."
     return counts if sum(gains) > _NOTICEABLE * len(gains) else f"{counts} On average, federation does not pay here."

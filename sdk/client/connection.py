@@ -140,7 +140,8 @@ class Connection:
         self._held.callback(tls.close)
 
     def _make_client(self, config: ConnectionConfig) -> aiomqtt.Client:
-        context, proxy = network.tls_context(config, on_socket=self._close_at_end), network.proxy_options(config)
+        context = network.tls_context(config, on_socket=self._close_at_end)
+        proxy = network.proxy_options(config)
         return aiomqtt.Client(
             config.host,
             config.port,

@@ -291,7 +291,8 @@ class ControlClient:
 
     def _check_task(self) -> None:
         """Reject the pending requests if the coordinator does not serve the task, since nothing would answer them."""
-        node, task = self._coordinator, self.identity.task
+        node = self._coordinator
+        task = self.identity.task
         if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
             detail = f"the fleet has no task {task}. Its tasks are: {', '.join((tasks.DEFAULT, *node.tasks))}"
             for id, pending in self._pending.items():
@@ -310,7 +311,8 @@ class ControlClient:
         state = None if self._coordinator is None else self._coordinator.state
         if state is MemberState.SLEEPING:
             return "the coordinator is asleep until its timer starts it. Start it now, or use a longer --timeout."
-        start, hint = "Start it with `fleetfed coordinator run` and try again.", access_list_hint(self.connection)
+        start = "Start it with `fleetfed coordinator run` and try again."
+        hint = access_list_hint(self.connection)
         if state is None:
             prefix = f"If it is running, check [broker] topic_prefix (currently {self.connection.topic_prefix!r})."
             return f"the coordinator has never connected to this broker. {start} {prefix} {hint}"

@@ -42,7 +42,8 @@ def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
     Raises:
         NoFreeSlotError: all slots are in use.
     """
-    files, slots = config.tls, []
+    files = config.tls
+    slots = []
     if files is not None and config.client_certificate and not config.username:
         slots = [name for name in slot_names(config.client_id) if slot_certificate(files.cert, name).exists()]
     if files is None or not slots:

@@ -109,7 +109,8 @@ async def download_version(client: ControlClient, version: int) -> FetchedModel:
 
 async def _in_parts(what: str, transfer: Callable[[int], Awaitable[object]], size: int, *, start: int = 0) -> None:
     """Call ``transfer`` with the offset of each part of ``size`` bytes, from ``start`` on."""
-    progress, offsets = Progress(size, done=min(start, size), now=steady_ms()), iter(range(start, size, COMMAND_PART))
+    progress = Progress(size, done=min(start, size), now=steady_ms())
+    offsets = iter(range(start, size, COMMAND_PART))
 
     async def work() -> None:
         for offset in offsets:
@@ -143,7 +144,8 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     identity = config.load_identity()
     topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
     manifest: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-    progressed, rejected = asyncio.Event(), list[RemoteProtocolError]()
+    progressed = asyncio.Event()
+    rejected = list[RemoteProtocolError]()
     verifier = identity.verifier()
 
     async def on_message(topic: str, payload: bytes, _retained: bool) -> None:
@@ -207,7 +209,8 @@ async def _assemble(
     release = next((each for each in manifest.releases if not each.is_canary), None)
     if released and release is not None:
         latest = manifest.version if manifest.version != release.version else 0
-        encoded_card, data = await blob(release.card), await blob(release.file)
+        encoded_card = await blob(release.card)
+        data = await blob(release.file)
         return FetchedModel(version=release.version, card=encoded_card, data=data, latest=latest)
     if released:
         raise CommandFailedError(

@@ -108,7 +108,8 @@ class OperatorSession:
             MessageTooLargeError: the profile does not allow it.
         """
         topic, payload = tasks.to_wire(self._task, topic, payload)
-        connection, name = self._open(), self._addresses.config.to_broker(topic)
+        connection = self._open()
+        name = self._addresses.config.to_broker(topic)
         try:
             async with self._pacer.publishing(topic, len(payload)):
                 await connection.call(lambda client: client.publish(name, payload, qos=1))
@@ -178,7 +179,8 @@ class OperatorSession:
 
     async def _use(self, config: ConnectionConfig, connection: Connection) -> None:
         """Subscribe, and offer the connection to callers until it ends."""
-        self._connection, self._rejection = connection, ""
+        self._connection = connection
+        self._rejection = ""
         try:
             await self._subscribe(connection, list(self._filters))
             self._trouble.connected()

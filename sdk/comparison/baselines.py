@@ -41,7 +41,9 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
     weights = devices.experiment.initial.weights
     for each in rounds:
         devices.load(weights)
-        total, examples, seen = np.zeros(len(weights)), 0, {}
+        total = np.zeros(len(weights))
+        examples = 0
+        seen = {}
         for name, training in each.participants.items():
             try:
                 trained = devices.trainer(name).train(devices.task(name, each.number, training))
@@ -61,14 +63,17 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
 
     The shuffled epochs and the optimizer's state continue from one stage to the next.
     """
-    rng, card, order = np.random.default_rng(seed), initial.card, np.empty(0, dtype=np.int64)
+    rng = np.random.default_rng(seed)
+    card = initial.card
+    order = np.empty(0, dtype=np.int64)
     batches = FeatureCache().batches(data, card)
     with initial.open() as model:
         for examples, training in stages:
             while len(order) < examples:
                 order = np.concatenate([order, rng.permutation(len(data))])
             chosen, order = np.split(order, [examples])
-            optimizer, by_class = rule_of(training, noise=0), class_weights(training.class_weight, card, data)
+            optimizer = rule_of(training, noise=0)
+            by_class = class_weights(training.class_weight, card, data)
             for start in range(0, examples, card.batch):
                 x, y = batches(model, data, rows := chosen[start : start + card.batch])
                 w = weighted(card, y, data.weights(rows), by_class)

@@ -86,8 +86,12 @@ class _Trials:
     """Makes the rows of one comparison. `fedavg` determines the work of `central` and `alone`, so it comes first."""
 
     def __init__(self, devices: Devices, rounds: Sequence[Round], scorer: Scorer, progress: Progress) -> None:
-        self._devices, self._rounds, self._scorer, self._progress = devices, rounds, scorer, progress
-        self._experiment, self._card = devices.experiment, devices.experiment.initial.card
+        self._devices = devices
+        self._rounds = rounds
+        self._scorer = scorer
+        self._progress = progress
+        self._experiment = devices.experiment
+        self._card = devices.experiment.initial.card
         self._participants = sorted({name for each in rounds for name in each.participants})
         self._seen: dict[int, dict[str, int]] = {}
         self.notes: list[str] = []
@@ -125,7 +129,8 @@ class _Trials:
         return scores
 
     def fedavg(self) -> Result:
-        versions, trained = [], baselines.fedavg(self._devices, self._steps(FEDAVG, self._rounds))
+        versions = []
+        trained = baselines.fedavg(self._devices, self._steps(FEDAVG, self._rounds))
         for each, (weights, seen) in zip(self._rounds, trained, strict=True):
             self._seen[each.number] = seen
             versions.append(self._measure(weights))

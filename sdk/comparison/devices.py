@@ -45,7 +45,9 @@ class Devices:
 
     def trainer(self, name: str) -> Trainer:
         """Return a device's trainer for one task."""
-        experiment, data, state = self.experiment, self._data[name], self._states[name]
+        experiment = self.experiment
+        data = self._data[name]
+        state = self._states[name]
         if experiment.trainer is not None:
             return experiment.trainer(name, data)
         config = DeviceConfig(identity=state, state=state, broker=DeviceEndpoint(host="none"))

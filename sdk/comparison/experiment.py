@@ -89,9 +89,11 @@ class Experiment:
     def round_of(self, row: Row) -> Round:
         """Return who trained in one of `rows`, and how."""
         if recorded := self.recorded.get(row["round"]):
-            common, overrides = recorded.training, recorded.training_for
+            common = recorded.training
+            overrides = recorded.training_for
         else:
-            count, overrides = row["version"] - 1, self.config.training_for
+            count = row["version"] - 1
+            overrides = self.config.training_for
             common = self.config.training.for_round(count, self.initial.card.optimizer)
             common = replace(common, live_statistics=count <= self.config.statistics_rounds)
 

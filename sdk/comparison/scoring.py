@@ -31,7 +31,8 @@ Scorer = Callable[[Floats], Measurement]
 
 def make_scorer(devices: Devices, validation: Data | Evaluate | None) -> tuple[Scorer, str]:
     """Return a scorer, and a description of its examples. `Run.compare` describes the choice and the errors."""
-    initial, source = devices.experiment.initial, devices.experiment.validation
+    initial = devices.experiment.initial
+    source = devices.experiment.validation
     if callable(validation):
         return partial(_call, validation, initial.card), "your function's examples"
     if validation is not None:
@@ -58,7 +59,8 @@ def _call(evaluate: Evaluate, card: ModelCard, weights: Floats) -> Measurement:
 
 
 def _ask_trainers(devices: Devices, weights: Floats) -> Measurement:
-    card, found = devices.experiment.initial.card, []
+    card = devices.experiment.initial.card
+    found = []
     devices.load(weights)
     for name in devices.experiment.devices:
         if isinstance(trainer := devices.trainer(name), EvaluatingTrainer):

@@ -170,7 +170,8 @@ def load(
         [examples] = _read([path], card, reading, notes)
     order = rng.permutation(len(examples))
     held = int(len(order) * _VALIDATION)
-    training, validation = examples.take(order[held:]), examples.take(order[:held])
+    training = examples.take(order[held:])
+    validation = examples.take(order[:held])
     return replace(
         _partition(path.stem, training, validation, partitioning, rng, most=partitioning.per_device), notes=tuple(notes)
     )

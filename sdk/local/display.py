@@ -25,7 +25,8 @@ class Screen:
 
     def round(self, facts: RoundFacts) -> None:
         """Print a finished round, with the traffic since the previous one."""
-        before, self._last = self._last, facts
+        before = self._last
+        self._last = facts
         baseline = [] if facts.baseline is None else [Score(facts.metric, facts.baseline)]
         if before is None or (before.baseline is None) != (facts.baseline is None):
             if facts.in_percent:

@@ -47,7 +47,8 @@ class Plant:
     """The pumps, and the results that their devices publish."""
 
     def __init__(self, client: aiomqtt.Client, port: int, seed: int) -> None:
-        self._client, self._port = client, port
+        self._client = client
+        self._port = port
         self._rng = np.random.default_rng(seed)
         self._fails_at = math.inf
         self._results: dict[str, list[tuple[float, dict[str, Any]]]] = {name: [] for name in FLOWS}

@@ -85,7 +85,8 @@ def union(intervals: Iterable[tuple[int, int]], *, within: tuple[int, int]) -> i
     6
     """
     low, high = within
-    covered, end = 0, low
+    covered = 0
+    end = low
     for start, stop in sorted(intervals):
         start, stop = max(start, end), min(stop, high)
         if stop > start:

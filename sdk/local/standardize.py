@@ -93,9 +93,11 @@ def describe(card: ModelCard) -> str:
     if card.output.forecasts:
         return "The model predicts the change from the last row, scaled with the devices' statistics"
     if card.inputs[0].std:
-        what, targets = "inputs", " and the targets" if card.output.std else ""
+        what = "inputs"
+        targets = " and the targets" if card.output.std else ""
     else:
-        what, targets = "targets", ""
+        what = "targets"
+        targets = ""
     return f"The {what} are far from 1, so the model now standardizes them{targets} with the devices' statistics"
 
 

@@ -32,7 +32,8 @@ def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[T
 
 def leave_out_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], plan: Plan, ring: Ring) -> None:
     """Remove the updates that fail the norm check of their site's plain gateway from the results."""
-    gateway, outliers = PlainSum(PlainRules(plan, ring)), set[str]()
+    gateway = PlainSum(PlainRules(plan, ring))
+    outliers = set[str]()
     for site in by_site(results, site_of):
         lengths = {name: gateway.length(decode_values(body, ring)) for name, body in site.bodies.items()}
         outliers.update(gateway.rules.compare({name: each for name, each in lengths.items() if each}).outliers)

@@ -182,7 +182,8 @@ class SimulatedRounds:
 
     def _invite(self, signed: SignedPlan) -> set[str]:
         """Return the devices that their sites invite. Like the coordinator, draw again if there are none."""
-        plan, drawn = with_masks(signed.plan, self.config, seal_key=b""), signed.hash
+        plan = with_masks(signed.plan, self.config, seal_key=b"")
+        drawn = signed.hash
         sites: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for device in self.devices:
             if plan.eligibility.labels.items() <= device.labels.items():
@@ -200,7 +201,9 @@ class SimulatedRounds:
 
     def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
         """Return the devices that train, and how many selected ones do not, by reason."""
-        plan, chosen, missing = signed.plan, list[SimulatedDevice](), Counter[str]()
+        plan = signed.plan
+        chosen = list[SimulatedDevice]()
+        missing = Counter[str]()
         invited = self._invite(signed) if only is None else only
         for device in self.devices:
             if device.id not in invited:
@@ -226,7 +229,8 @@ class SimulatedRounds:
 
     def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice], *, by_site: bool) -> list[TaskResult]:
         """Divide the devices among tasks, and wait for all of them. With ``by_site``, no task mixes sites."""
-        run, tasks = self.server.run, self.tasks
+        run = self.server.run
+        tasks = self.tasks
         work = RoundWork(
             plan=signed.plan,
             card=run.card,
@@ -277,8 +281,11 @@ class SimulatedRounds:
         rule: MeanRule | None = summed.robust_mean()
         if self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
-        step, run = self.server.step(signed, summed.total(), rule), self.server.run
-        metrics, version, validation = RunMetrics(config, run.card), signed.plan.model_version, None
+        step = self.server.step(signed, summed.total(), rule)
+        run = self.server.run
+        metrics = RunMetrics(config, run.card)
+        version = signed.plan.model_version
+        validation = None
         if self.evaluator is not None:
             validation = validate(self.evaluator, run.model, run.card, count=bool(metrics.requested))
             validation = replace(validation, version=version + 1)

@@ -407,12 +407,18 @@ def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[
 
     The history's rows from index ``first`` on belong to this run, and come from a checkpoint.
     """
-    server, config, best, made, aborts = simulated.server, simulated.config, Best(), 0, 0
+    server = simulated.server
+    config = simulated.config
+    best = Best()
+    made = 0
+    aborts = 0
     for count, row in enumerate(server.run.history[first:], start=first + 1):
-        best, made = best.after(Score.of(row), count), made + (not row["reason"])
+        best = best.after(Score.of(row), count)
+        made = made + (not row["reason"])
     try:
         for signed, devices in plans:
-            before, row = server.run.model, simulated.run(signed, devices)
+            before = server.run.model
+            row = simulated.run(signed, devices)
             server.run.history.append(row)
             score = Score.of(row)
             best = best.after(score, len(server.run.history))

@@ -134,7 +134,8 @@ class TaskResult:
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
     """Train devices and add their updates. Any error but a decline ends the task, with the device's id as a note."""
-    ring, result = ring_of(work.plan, work.card), TaskResult()
+    ring = ring_of(work.plan, work.card)
+    result = TaskResult()
     total = Accumulator(ring, capacity=work.plan.quorum.cohort_cap)
     with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
         workspace = _Workspace(work, Path(directory))
@@ -190,7 +191,8 @@ class _Workspace:
     def train(self, device: SimulatedDevice, result: TaskResult) -> tuple[PreparedUpdate, Floats | None]:
         """Return a device's update, and its new control variate if it has one. Describe its data in ``result``."""
         on_note = partial(result.notes.__setitem__, device.id)
-        work, data = self._work, TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
+        work = self._work
+        data = TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
         trainer: Trainer = TfliteTrainer(self._config, data=data, open_model=self._reset_model, module=work.module)
         if work.trainer is not None:
             trainer = work.trainer(device.id, data)
@@ -263,7 +265,8 @@ class _SimulatedTrainer:
         return self.trainer.predict_holdout(task) if isinstance(self.trainer, PredictingTrainer) else iter(())
 
     def train(self, task: TrainingTask) -> Trained:
-        done, limit = itertools.count(1), task.training.seconds or math.inf
+        done = itertools.count(1)
+        limit = task.training.seconds or math.inf
         task = replace(
             task, time_is_up=lambda _: next(done) * self.device.pace >= limit, correction=self.device.correction
         )

@@ -44,7 +44,8 @@ def without_absurd(data: Dataset, card: ModelCard | None) -> Dataset:
 
 def _standardized_features(data: Dataset, card: ModelCard) -> Iterator[tuple[Array, float]]:
     """Yield the stored values of each standardized feature and target, with their standard deviation."""
-    first, y = card.inputs[0], data.all_targets
+    first = card.inputs[0]
+    y = data.all_targets
     for feature, std in enumerate(first.std):
         yield next(iter(data.all_inputs.values()))[..., feature], std / abs(data.scales[0] or 1.0)
     moments = output_moments(first, card.output)

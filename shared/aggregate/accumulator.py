@@ -298,7 +298,8 @@ class Accumulator:
         return words
 
     def _add(self, words: Words, values: Values, meta: Words, count: int, *, negate: bool) -> None:
-        limit, layout = self.ring.limit(count), self.ring.layout
+        limit = self.ring.limit(count)
+        layout = self.ring.layout
         small = limit * _WORTHWHILE <= _NARROW_MAX and 2 * layout.dimension <= _NARROW_SIZE
         fits = values.shape == (layout.dimension,) and meta.shape == (layout.meta_words,) and meta.dtype == np.uint64
         if not (small and fits and values.dtype == np.int8):

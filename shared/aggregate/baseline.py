@@ -87,7 +87,8 @@ def lead_over_majority(counts: Counts) -> float | None:
 
 def _mean_target(card: ModelCard, data: Dataset) -> Array:
     """Return the mean of each position along the targets' last axis, without the padding."""
-    total, count = np.zeros(card.output.shape[-1:]), 0
+    total = np.zeros(card.output.shape[-1:])
+    count = 0
     for x, y in _batches(card, data):
         targets = part_of(y, card.output.name)
         rows = targets[counted(card, card.output, x, targets)]

@@ -156,7 +156,8 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
                 RejectReason.OUT_OF_RANGE, f"a value exceeds the declared maximum magnitude ({peak})"
             )
         return zigzag
-    m, base = _per_byte(peak), 2 * peak + 1
+    m = _per_byte(peak)
+    base = 2 * peak + 1
     if int(packed.max(initial=0)) >= base**m:
         detail = f"a byte is not a valid group of {m} symbols in base {base}"
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
@@ -175,7 +176,8 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
 
 
 def _per_byte(peak: int) -> int:
-    base, m = 2 * peak + 1, 1
+    base = 2 * peak + 1
+    m = 1
     while base ** (m + 1) <= 256:
         m += 1
     return m

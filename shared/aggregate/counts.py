@@ -45,7 +45,8 @@ def decode_counts(query: CountQuery | None, words: Sequence[int], *, count: int)
     """
     if query is None:
         return None
-    devices, targets = words[0], words[_TARGETS]
+    devices = words[0]
+    targets = words[_TARGETS]
     counts = Counts(query, np.array(words[1:], dtype=np.float64), devices)
     counts.values[1] /= _UNIT
     tables = counts.cells[None] if query.has_matrix else counts.cells

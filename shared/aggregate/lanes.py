@@ -175,7 +175,8 @@ class LaneLayout:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         if not wrap and (int(values.min(initial=0)) < self.lane_min or int(values.max(initial=0)) > self.lane_max):
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"a value does not fit in {self.lane_bits} bits")
-        n, combine = self.lane_words, np.subtract if negate else np.add
+        n = self.lane_words
+        combine = np.subtract if negate else np.add
         scratch = np.empty(min(_CHUNK, n), dtype=np.int64)
         for start in range(0, n, _CHUNK):
             stop = min(start + _CHUNK, n)
@@ -205,9 +206,11 @@ class LaneLayout:
             RemoteProtocolError: WRONG_SHAPE, or WRAPPED if the checksum does not match.
         """
         self.check_words(words)
-        n, k = self.lane_words, self.lane_bits
+        n = self.lane_words
+        k = self.lane_bits
         out: Values = np.empty(self.dimension, dtype=np.int32 if k <= 32 else np.int64)
-        up, down = np.int64(WORD_BITS - k), np.uint64(k % WORD_BITS)
+        up = np.int64(WORD_BITS - k)
+        down = np.uint64(k % WORD_BITS)
         for start in range(0, n, _CHUNK):
             stop = min(start + _CHUNK, n)
             rest = words[start:stop].copy()

@@ -217,7 +217,8 @@ class MetaLayout:
             ValueError: a number is out of range or NaN, or a tuple has the wrong length.
         """
         assert not self.private
-        c, t = contribution, len(self.sizes)
+        c = contribution
+        t = len(self.sizes)
         if not 1 <= c.weight <= self.weight_cap or c.examples < 0:
             raise ValueError(f"the weight ({c.weight}) or the example count ({c.examples}) is out of range")
         if not 0 <= c.holdout_examples <= _WORD_CAP:
@@ -269,11 +270,13 @@ class MetaLayout:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         if self.private:
             return self._decode_private(int(words[0]), count)
-        values, end = [int(word) for word in words], self.words - count_words(self._counts)
+        values = [int(word) for word in words]
+        end = self.words - count_words(self._counts)
         values, counted = values[:end], values[end:]
         n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
         t = len(self.sizes)
-        clipped, logs = values[_SCALARS : _SCALARS + t], values[_SCALARS + t : meta_words(t)]
+        clipped = values[_SCALARS : _SCALARS + t]
+        logs = values[_SCALARS + t : meta_words(t)]
         _check_count(n, count)
         _check("weight", weight, n, n * self.weight_cap)
         for name, value in (("examples", examples), ("training_loss", training), ("holdout_loss", loss)):

@@ -128,17 +128,22 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
         )
     if not 1 <= weight <= grid.weight_cap:
         raise ValueError(f"weight must be between 1 and {grid.weight_cap}, not {weight}")
-    limit, share = grid.limit, weight / grid.weight_cap
+    limit = grid.limit
+    share = weight / grid.weight_cap
     work: Any = np.float32 if grid.bits <= 8 else np.float64
     values: Values = np.empty(grid.dimension, dtype=np.int8 if grid.bits <= 8 else np.int16)
-    scratch, noise = np.empty(_CHUNK, dtype=work), np.empty(_CHUNK, dtype=work)
-    clipped, log2_rms = [], []
+    scratch = np.empty(_CHUNK, dtype=work)
+    noise = np.empty(_CHUNK, dtype=work)
+    clipped = []
+    log2_rms = []
     for start, stop, clip in grid.spans():
         scale = limit / clip
-        beyond, square = 0, 0.0
+        beyond = 0
+        square = 0.0
         for at in range(start, stop, _CHUNK):
             to = min(at + _CHUNK, stop)
-            x, u = scratch[: to - at], noise[: to - at]
+            x = scratch[: to - at]
+            u = noise[: to - at]
             # Overflow to infinity is rejected below with a reason, which is more useful than the warning.
             with np.errstate(over="ignore", invalid="ignore"):
                 np.multiply(delta[at:to], share * scale, out=x, casting="same_kind")

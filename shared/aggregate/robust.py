@@ -75,7 +75,8 @@ def _trimmed_sum(
     count = len(rows)
     most = (count - 1) // 2
     cut = {Robust.NONE: 0, Robust.TRIMMED_MEAN: min(max(count // 5, 1), most), Robust.MEDIAN: most}[rule]
-    total, width = np.zeros(len(rows[0]), dtype), max(_BLOCK // count, 1)
+    total = np.zeros(len(rows[0]), dtype)
+    width = max(_BLOCK // count, 1)
     for start in range(0, len(total), width):
         columns = slice(start, start + width)
         for row in np.sort([each[columns] for each in rows], axis=0)[cut : count - cut]:

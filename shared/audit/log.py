@@ -218,7 +218,9 @@ class AuditLog:
             ) from error
 
     def _write(self, head: Head, entries: Iterable[AuditEntry], now: int) -> Head:
-        number, last, text = head.entries, head.hash, bytearray()
+        number = head.entries
+        last = head.hash
+        text = bytearray()
         for entry in entries:
             number += 1
             line = _encode(replace(entry, number=number, at=now))
@@ -357,7 +359,8 @@ def missing_entries(path: Path, head: Head, earlier: Head) -> str:
     """
     if not earlier.entries:
         return ""
-    end, trimmed = _END.format(earlier.hash).encode(), Trimmed.read(path)
+    end = _END.format(earlier.hash).encode()
+    trimmed = Trimmed.read(path)
     if earlier.size < trimmed.size + len(end):
         return f"the anchor of {format_time(earlier.at)} is older than the entries that `keep_audit` keeps"
     if earlier.size <= head.size:
@@ -415,8 +418,13 @@ def read_log(
     """
     if not path.exists():
         return AuditReport((), 0, None, "the log is missing: either the service never ran or the log was deleted")
-    head, no_head, own = None, "", []
-    found, problem, gaps, before = [], "", [], ""
+    head = None
+    no_head = ""
+    own = []
+    found = []
+    problem = ""
+    gaps = []
+    before = ""
     try:
         try:
             stated, _ = _read_head(path)
@@ -428,7 +436,9 @@ def read_log(
         with path.open("rb") as file:
             trimmed = Trimmed.decode(file.readline(MAX_LINE))
             file.seek(len(trimmed.line()))
-            number, position, last = trimmed.entries, trimmed.size, trimmed.hash
+            number = trimmed.entries
+            position = trimmed.size
+            last = trimmed.hash
             # What follows the signed part is being written at this moment, or was left by a crash.
             while (head is None or position < head.size) and (line := file.readline(MAX_LINE)):
                 number += 1
@@ -525,7 +535,8 @@ def signed_part(path: Path) -> dict[Path, bytes]:
     """Return the content of a log's head, and of the log as far as that head signs it; nothing for an invalid head."""
     try:
         # The head is read first, since an entry may be added meanwhile.
-        head, log = head_of(path).read_bytes(), path.read_bytes()
+        head = head_of(path).read_bytes()
+        log = path.read_bytes()
         return {head_of(path): head, path: log[: Trimmed.decode(log).offset(int(json.loads(head)["size"]))]}
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return {}
@@ -533,7 +544,8 @@ def signed_part(path: Path) -> dict[Path, bytes]:
 
 def continues(log: bytes, earlier: bytes) -> bool:
     """Return whether one copy of a log equals or extends an ``earlier`` one, as far as retention has kept both."""
-    own, other = Trimmed.decode(log), Trimmed.decode(earlier)
+    own = Trimmed.decode(log)
+    other = Trimmed.decode(earlier)
     start = max(own.size, other.size)
     return log[own.offset(start) :].startswith(earlier[other.offset(start) :])
 

@@ -63,7 +63,8 @@ def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     Args:
         rounds: The ``limits`` of each round that made a version, oldest first.
     """
-    recent, last = rounds[-_WINDOW:], rounds[-1] if rounds else ()
+    recent = rounds[-_WINDOW:]
+    last = rounds[-1] if rounds else ()
     return [
         warning
         for limit, warning in _WARNINGS.items()

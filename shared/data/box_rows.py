@@ -101,7 +101,8 @@ def fit(y: Array, objects: Objects, where: str) -> tuple[Array, list[str]]:
 
 def _clip(target: Array) -> int:
     """Clip one picture's boxes in place; return how many have changed."""
-    center, size = target[:, 1:3], target[:, 3:]
+    center = target[:, 1:3]
+    size = target[:, 3:]
     low, high = np.maximum(center - size / 2, 0), np.minimum(center + size / 2, 1)
     is_outside = (size - (high - low) > _ROUNDING).any(axis=1)
     target[is_outside, 1:] = np.hstack([(low + high) / 2, high - low])[is_outside]

@@ -16,7 +16,8 @@ from fleetfed.shared.errors import ConfigError
 
 VARIABLE: Final = "FLEETFED_PASSPHRASE_FILE"
 """The environment variable that names a file with the passphrase, for scripts."""
-_PASSES, _MEMORY = 3, 256 << 20
+_PASSES = 3
+_MEMORY = 256 << 20
 """libsodium's moderate limits. They are part of the file format."""
 
 

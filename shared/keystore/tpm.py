@@ -45,7 +45,8 @@ def describe() -> str:
     with _workspace() as directory:
         steps = _PRIMARY, "readpublic -c parent -n name", "nvread 0x1c00002 -o certificate"
         _run(directory, "read the endorsement certificate", *steps)
-        name, der = (directory / "name").read_bytes(), (directory / "certificate").read_bytes()
+        name = (directory / "name").read_bytes()
+        der = (directory / "certificate").read_bytes()
         # Some manufacturers pad the certificate.
         return f"{name.hex()}\n{ssl.DER_cert_to_PEM_cert(der[: 4 + int.from_bytes(der[2:4])])}"
 

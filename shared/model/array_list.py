@@ -51,7 +51,8 @@ def _counted_variances(arrays: Sequence[Array]) -> set[int]:
 
 def _keras_variances(arrays: Sequence[Array]) -> set[int]:
     """Find the variances in each run of equally long vectors."""
-    found, start = set(), 0
+    found = set()
+    start = 0
     for (shape, kind), group in itertools.groupby(arrays, lambda each: (each.shape, each.dtype.kind)):
         run = list(group)
         if len(shape) == 1 and shape[0] > 1 and kind == "f":

@@ -74,7 +74,8 @@ class Counts:
 
 def countable(output: Output) -> tuple[Metric, ...]:
     """Return the metrics that follow from the counts of a model's main output."""
-    classes, single = output.classes, output.task is Task.CLASSIFICATION
+    classes = output.classes
+    single = output.task is Task.CLASSIFICATION
     return (
         *((Metric.ACCURACY,) if single and classes <= MAX_MATRIX else ()),
         *(PER_CLASS if 0 < classes <= MAX_COUNTED else ()),
@@ -139,15 +140,18 @@ def count_predictions(query: CountQuery, card: ModelCard, outputs: Array, x: Arr
     if not card.classes or query.classes not in (0, card.classes):
         raise ValueError(f"the query is for {query.classes} classes, but the model has {card.classes}")
     main = next(each for each in compared(card, outputs, x, y) if each.output == card.output)
-    scores, target = main.predicted[main.counted].astype(np.float64), main.target[main.counted]
+    scores = main.predicted[main.counted].astype(np.float64)
+    target = main.target[main.counted]
     if not np.isfinite(scores).all():
         raise ValueError("the model's output is not finite")
     probabilities = _probabilities(scores, card)
     if query.multi_label:
-        actual, predicted = target > 0.5, probabilities > 0.5
+        actual = target > 0.5
+        predicted = probabilities > 0.5
     else:
         classes = np.arange(card.classes)
-        actual, predicted = target[:, None] == classes, probabilities.argmax(axis=1)[:, None] == classes
+        actual = target[:, None] == classes
+        predicted = probabilities.argmax(axis=1)[:, None] == classes
     counts = Counts(query, np.zeros(query.size))
     counts.values[0] = len(actual)
     probabilities = probabilities.clip(_EPSILON, 1 - _EPSILON)

@@ -30,7 +30,8 @@ def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> N
         rows = tensors[0].reshape(4 + classes, -1).T
         return np.concatenate([rows[:, :4] / scales, rows[:, 4:]], axis=1, dtype=np.float32)
     offsets, probabilities, anchors = tensors
-    offsets, anchors = offsets.reshape(-1, 4) / scales, anchors.reshape(-1, 4)
+    offsets = offsets.reshape(-1, 4) / scales
+    anchors = anchors.reshape(-1, 4)
     center = offsets[:, :2] * anchors[:, 2:] + anchors[:, :2]
     size = np.exp(np.minimum(offsets[:, 2:], 10)) * anchors[:, 2:]
     # SSD has y before x, and may begin with a class for the background.
@@ -40,7 +41,8 @@ def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> N
 
 def overlaps(one: Array, other: Array) -> Array:
     """Return the intersection over union of boxes of shape (n, 4) and (m, 4), of shape (n, m)."""
-    a, b = one[:, None], other[None]
+    a = one[:, None]
+    b = other[None]
     reach = (a[..., 2:] + b[..., 2:]) / 2 - np.abs(a[..., :2] - b[..., :2])
     shared = np.maximum(np.minimum(reach, np.minimum(a[..., 2:], b[..., 2:])), 0).prod(axis=-1)
     return np.asarray(shared / (np.abs(a[..., 2:].prod(axis=-1)) + b[..., 2:].prod(axis=-1) - shared + 1e-9))
@@ -64,7 +66,8 @@ def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array
     found = found[np.argsort(-found["score"], kind="stable")]
     kept: list[Array] = []
     while len(found) and len(kept) < objects.most_detections:
-        best, found = found[0].copy(), found[1:]
+        best = found[0].copy()
+        found = found[1:]
         kept.append(best)
         is_suppressed = overlaps(best["box"][None], found["box"])[0] > objects.most_overlap
         if not objects.suppresses_across_classes:
@@ -85,7 +88,8 @@ def agreement(outputs: Array, targets: Array, objects: Objects) -> float:
     """Return the share of two models' detections that the other has too. One model's come from `as_target`."""
     has_partner: list[bool] = []
     for candidates, target in zip(outputs, targets, strict=True):
-        new, old = labeled(as_target(candidates, objects)), labeled(target)
+        new = labeled(as_target(candidates, objects))
+        old = labeled(target)
         is_same = (overlaps(new[:, 1:], old[:, 1:]) >= SAME_OBJECT) & (new[:, :1] == old[:, 0])
         has_partner += [*is_same.any(axis=0), *is_same.any(axis=1)]
     return float(np.mean(has_partner)) if has_partner else 1.0

@@ -191,7 +191,8 @@ class Model:
         """
         check_examples(self.card, x)
         outputs = {each.name: np.empty((len(x), *each.shape), dtype=np.float32) for each in self.card.outputs}
-        size, signature = chunk or self.card.batch, "head" if has_features(self.card, x) else "infer"
+        size = chunk or self.card.batch
+        signature = "head" if has_features(self.card, x) else "infer"
         for start in range(0, len(x), size):
             result = self._run(signature, **input_feeds(self.card, x[start : start + size]))
             for name, values in outputs.items():
@@ -355,7 +356,8 @@ class Model:
 
     def _slot_parts(self, flat: Floats) -> dict[str, Floats]:
         """Return each slot's values in an optimizer's state, by the name that the file gives it."""
-        size, parts = self._table.parameters, {}
+        size = self._table.parameters
+        parts = {}
         for letter, start in zip("fs", range(0, len(flat), size), strict=False):
             for i, (slot, part) in enumerate(zip(self._table.tensors, self._table.splits(), strict=True)):
                 if not self.card.kinds or self.card.kinds[i] is TensorKind.TRAINED:
@@ -367,9 +369,11 @@ class Model:
     ) -> Iterator[_Batch]:
         for start in range(0, len(order), size):
             chosen = order[start : start + size]
-            count, examples = len(chosen), self.after_base(x[chosen])
+            count = len(chosen)
+            examples = self.after_base(x[chosen])
             if pad and count < size:
-                chosen, examples = np.resize(chosen, size), examples[np.arange(size) % count]
+                chosen = np.resize(chosen, size)
+                examples = examples[np.arange(size) % count]
             feeds = loss_feeds(self.card, examples, y[chosen], None if w is None else w[chosen])
             feeds["w"] = np.maximum(feeds["w"], _NEGLIGIBLE)
             feeds["w"][count:] = 0.0

@@ -104,7 +104,8 @@ def _nan_as_none(column: Numbers) -> tuple[float | None, ...]:
 
 def _areas(histograms: Numbers) -> Numbers:
     """Return the area under each ROC curve. A negative and a positive target in the same bin count as a tie."""
-    negative, positive = histograms[:, 0], histograms[:, 1]
+    negative = histograms[:, 0]
+    positive = histograms[:, 1]
     below = negative.cumsum(axis=1) - negative / 2
     return _ratio((positive * below).sum(axis=1), histograms.sum(axis=2).clip(0).prod(axis=1))
 

@@ -153,11 +153,15 @@ def _adam(rule: Adam, step: int) -> dict[str, float]:
     t = step + 1
     # The correction of the mean square's bias, on the other side of the fraction.
     root = math.sqrt(1 - rule.beta2**t)
-    rate, fresh, floor = root / (1 - rule.beta1**t), 0.0, rule.epsilon
+    rate = root / (1 - rule.beta1**t)
+    fresh = 0.0
+    floor = rule.epsilon
     if rule.nesterov:
         now, after = (rule.beta1 * (1 - 0.5 * _NADAM_DECAY**each) for each in (t, t + 1))
         product = rule.beta1**t * _LACK[min(t, len(_LACK) - 1)]
-        rate, fresh, floor = after * root / (1 - product * after), (1 - now) * root / (1 - product), rule.epsilon * root
+        rate = after * root / (1 - product * after)
+        fresh = (1 - now) * root / (1 - product)
+        floor = rule.epsilon * root
     return {
         "keep": rule.beta1 if step else 0.0,
         "take": 1 - rule.beta1,

@@ -101,7 +101,8 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
     total = 0.0
     with np.errstate(invalid="ignore"):
         for index, slot in enumerate(table.tensors):
-            old, new = _values(before, slot.offset, slot.size), _values(after, slot.offset, slot.size)
+            old = _values(before, slot.offset, slot.size)
+            new = _values(after, slot.offset, slot.size)
             for at in range(0, slot.size, _AT_ONCE):
                 change = new[at : at + _AT_ONCE].astype(np.float64)
                 change -= old[at : at + _AT_ONCE]

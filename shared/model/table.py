@@ -116,8 +116,10 @@ class WeightTable:
 
     def _around_weights(self, data: bytes | bytearray | memoryview) -> Iterator[memoryview]:
         """Yield the bytes of a file that are not weights, in blocks."""
-        view, slots = memoryview(data), sorted(self.tensors, key=lambda slot: slot.offset)
-        starts, ends = [0, *(slot.end for slot in slots)], [*(slot.offset for slot in slots), len(view)]
+        view = memoryview(data)
+        slots = sorted(self.tensors, key=lambda slot: slot.offset)
+        starts = [0, *(slot.end for slot in slots)]
+        ends = [*(slot.offset for slot in slots), len(view)]
         for start, end in zip(starts, ends, strict=True):
             yield from (view[at : min(at + _BLOCK, end)] for at in range(start, end, _BLOCK))
 

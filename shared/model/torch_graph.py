@@ -83,7 +83,8 @@ class TorchGraph:
                 f"model {card.name} was built with the loss {card.output.loss}, but the module has "
                 f"{'no' if card.output.custom_loss else 'an'} attribute `loss`. Use the same module everywhere"
             )
-        state, parameters = self._module.state_dict(keep_vars=True), dict(self._module.named_parameters())
+        state = self._module.state_dict(keep_vars=True)
+        parameters = dict(self._module.named_parameters())
         kinds = card.kinds or [TensorKind.TRAINED] * len(card.tensors)
         self._trained = [index for index, kind in enumerate(kinds) if kind is TensorKind.TRAINED]
         for index, slot in enumerate(card.tensors):
@@ -95,7 +96,8 @@ class TorchGraph:
         self._module.requires_grad_(False)
         for index in self._trained:
             self._tensors[index].requires_grad_()
-        norms, names = normalizations(self._module), {slot.name for slot in card.tensors}
+        norms = normalizations(self._module)
+        names = {slot.name for slot in card.tensors}
         self._norms = list(norms.values())
         self._frozen_norms = [each for name, each in norms.items() if name not in names]
         for norm in self._norms:
@@ -125,7 +127,8 @@ class TorchGraph:
         return {"scores": self._as_in_card(forward(self._module.eval(), self._card.inputs, feeds))}
 
     def _evaluate(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
-        feeds, inputs = self._without_padding(feeds), self._card.inputs
+        feeds = self._without_padding(feeds)
+        inputs = self._card.inputs
         raw = forward(self._module.eval(), inputs, feeds)
         loss = float(self._loss(raw, feeds)) * len(feeds["w"])
         if self._card.metric is Metric.LOSS:
@@ -178,7 +181,8 @@ class TorchGraph:
     def _set_weights(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
         for name, tensor in self._get_weights({}).items():
             tensor.copy_(torch.tensor(feeds[name]).reshape(tensor.shape))
-        self._anchor, self._slots = {}, {}
+        self._anchor = {}
+        self._slots = {}
         return {}
 
     def _get_slots(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
@@ -197,7 +201,8 @@ class TorchGraph:
 
     def _as_in_card(self, raw: Any) -> Any:
         """Return a module's prediction in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
-        output, raw = self._card.output, main_tensor(raw).float()
+        output = self._card.output
+        raw = main_tensor(raw).float()
         if (
             output.task is Task.CLASSIFICATION
             and raw.ndim > 2
@@ -209,7 +214,8 @@ class TorchGraph:
 
     def _loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
         """Return a batch's loss: the weighted sum over its examples, divided by their number."""
-        output, main = self._card.output, main_tensor(raw)
+        output = self._card.output
+        main = main_tensor(raw)
         y, w = (
             torch.tensor(each, device=main.device)
             for each in (feeds.get("y", feeds[self._card.inputs[0].name]), feeds["w"])

@@ -97,7 +97,8 @@ def load_state(module: Any, file: bytes, base: Collection[str]) -> None:
     Raises:
         ConfigError: They differ in their names or shapes.
     """
-    state, mismatch = read_state(file), "the PyTorch module does not match the model"
+    state = read_state(file)
+    mismatch = "the PyTorch module does not match the model"
     if odd := state.keys() ^ (module.state_dict().keys() - set(base)):
         found = f"The model file {'has an unexpected' if min(odd) in state else 'lacks the'} tensor {min(odd)}"
         raise ConfigError(f"{mismatch}. {found}. Use the same module everywhere")

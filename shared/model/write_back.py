@@ -193,7 +193,8 @@ def _trained_values(
 
 def _with_filters(layer: OriginLayer, role: str, tensor: Stored, trained: Floats) -> Floats:
     """Return a tensor's original values, in which the trained filters are replaced."""
-    values, filters = np.array(tensor.values(), np.float32), list(layer.filters)
+    values = np.array(tensor.values(), np.float32)
+    filters = list(layer.filters)
     gains = filter_gains(values, is_depthwise=False)[filters] if role == KERNEL else np.float32(1)
     values[filters] = trained.reshape(-1, *tensor.shape[1:]) * gains
     return values
@@ -243,7 +244,8 @@ def _widen_scales(kernel: Stored, bias: Stored | None, values: Mapping[str, Floa
 def _growth(tensor: Stored, values: Floats) -> Floats:
     """Return the factor, at least 1, by which each scale of a tensor must grow to hold some values."""
     assert tensor.grid is not None
-    scale, zero = np.maximum(tensor.grid.scale.astype(np.float64), 1e-38), tensor.grid.zero
+    scale = np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)
+    zero = tensor.grid.zero
     low, high = _integer_limits(tensor)
     # Rounding absorbs an excess of up to half a step.
     needed = np.maximum(values / (high - zero + 0.5), values / (low - zero - 0.5)) / scale

@@ -164,7 +164,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def handle(self) -> None:
         # The standard library would accept megabytes of headers, however slowly they arrive.
-        request, deadline = b"", time.monotonic() + _REQUEST_SECONDS
+        request = b""
+        deadline = time.monotonic() + _REQUEST_SECONDS
         self.connection.settimeout(_REQUEST_SECONDS)
         while b"\r\n\r\n" not in request:
             request += (part := self.connection.recv(_REQUEST_BYTES))

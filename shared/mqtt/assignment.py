@@ -24,7 +24,8 @@ def assign_broker(identity: Path, host: str, port: int) -> None:
     # With any other text, the device could neither start nor ask the hub for another address.
     if not _HOST.fullmatch(host):
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the hub assigned the invalid broker host {host!r}")
-    path, content = identity / ASSIGNMENT_FILE, f"host = {json.dumps(host)}\nport = {port}\n".encode()
+    path = identity / ASSIGNMENT_FILE
+    content = f"host = {json.dumps(host)}\nport = {port}\n".encode()
     if not path.exists() or path.read_bytes() != content:
         write_atomic(path, content)
 
@@ -36,7 +37,8 @@ def read_member_config(path: Path) -> dict[str, Any]:
         ConfigError: The file is missing or is not TOML.
     """
     table = config.read(path)
-    own, assigned = table.get("broker", {}), path.parent / str(table.get("identity", "identity")) / ASSIGNMENT_FILE
+    own = table.get("broker", {})
+    assigned = path.parent / str(table.get("identity", "identity")) / ASSIGNMENT_FILE
     if isinstance(own, dict) and "host" not in own and assigned.exists():
         table["broker"] = config.read(assigned) | own
     return table

@@ -152,7 +152,8 @@ class ConnectionTrouble:
         self._blame(known or earlier or reason)
         level = logging.WARNING if due else logging.INFO
         if due:
-            self._told, self._told_at = reason, now
+            self._told = reason
+            self._told_at = now
         where = f"{connection.host}:{connection.port}"
         _log.log(level, "%s: cannot connect to %s: %s", connection.client_id, where, self.cause)
 
@@ -195,11 +196,13 @@ class ConnectionTrouble:
         self._blame(cause)
         now = time.monotonic()
         if self.cause != self._told or now - self._told_at >= _REPEAT:
-            self._told, self._told_at = self.cause, now
+            self._told = self.cause
+            self._told_at = now
             _log.error("%s", self.cause)
 
     def _blame(self, cause: str) -> None:
-        changed, self.cause = cause != self.cause, cause
+        changed = cause != self.cause
+        self.cause = cause
         if changed and self._on_change is not None:
             self._on_change()
 

@@ -70,7 +70,9 @@ class Download:
         window: int = WINDOW,
     ) -> None:
         self.ref = check_ref(ref)
-        self._store, self._link, self._on_progress = store, link, on_progress
+        self._store = store
+        self._link = link
+        self._on_progress = on_progress
         self._missing = set(range(part_count(ref))) - set(store.find_chunks(ref))
         self._window = self._largest_window = window
         self._patience = PATIENCE
@@ -104,7 +106,8 @@ class Download:
             self._fill_window(again=self._open)
 
     def _wait(self, now: int) -> None:
-        self._deadline, self._probed = now + self._patience, None
+        self._deadline = now + self._patience
+        self._probed = None
 
     def _fill_window(self, *, again: Iterable[int] = ()) -> None:
         new = sorted(self._missing - self._open)[: max(0, self._window - len(self._open))]
@@ -128,9 +131,11 @@ class Download:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"chunk {index} does not match its hash")
         self._store.write_chunk(self.ref, index * self.ref.chunk, data)
         self._missing.discard(index)
-        self._patience, self._vain = PATIENCE, 0
+        self._patience = PATIENCE
+        self._vain = 0
         self._wait(now)
-        took, self._last_chunk = max(1, now - self._last_chunk), now
+        took = max(1, now - self._last_chunk)
+        self._last_chunk = now
         self._slow = took > _SLOW
         self._window = max(1, min(_WINDOW_TIME // took, self._largest_window))
         self._report(len(data), now)
@@ -142,7 +147,8 @@ class Download:
     def timer(self, now: int) -> None:
         """Probe the link if no chunk came for too long."""
         if not self.complete and self._deadline is not None and now >= self._deadline:
-            self._deadline, self._probed = None, now
+            self._deadline = None
+            self._probed = now
             self._link.probe(now)
             self._report(0, now)
 

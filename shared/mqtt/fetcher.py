@@ -49,8 +49,12 @@ class Fetcher:
         request: Callable[[Need], Awaitable[None]] | None = None,
         window: int = WINDOW,
     ) -> None:
-        self._connection, self._topics, self._store = connection, topics, store
-        self._on_progress, self._request, self._window = on_progress, request, window
+        self._connection = connection
+        self._topics = topics
+        self._store = store
+        self._on_progress = on_progress
+        self._request = request
+        self._window = window
         self._downloads: dict[bytes, Download] = {}
         """By the part of the digest that topics have."""
         self._active = b""

@@ -86,11 +86,13 @@ class Inbox:
             self._regulate()
 
     def _is_full(self) -> bool:
-        counts, limits = self._counts, self._config
+        counts = self._counts
+        limits = self._config
         return counts.queue_messages >= limits.queue_messages or counts.queue_bytes >= limits.queue_bytes
 
     def _is_half_empty(self) -> bool:
-        counts, limits = self._counts, self._config
+        counts = self._counts
+        limits = self._config
         return 2 * counts.queue_messages <= limits.queue_messages and 2 * counts.queue_bytes <= limits.queue_bytes
 
     def _regulate(self) -> None:

@@ -105,7 +105,8 @@ def connect(host: str, port: int, *, via: ProxyConfig, timeout: float) -> socket
         return socket.create_connection((host, port), timeout=timeout)
     import socks
 
-    name, where = f"the proxy {proxy['proxy_addr']}:{proxy['proxy_port']}", f"{host}:{port}"
+    name = f"the proxy {proxy['proxy_addr']}:{proxy['proxy_port']}"
+    where = f"{host}:{port}"
     try:
         tunnel: socket.socket = socks.create_connection((host, port), timeout=timeout, **proxy)
     except (socks.ProxyConnectionError, socket.gaierror) as error:

@@ -20,7 +20,8 @@ def request_properties(data: bytes) -> dict[int, bytes]:
     >>> request_properties(b"\x01\x01" b"\x26\0\1k\0\1v" b"\x09\0\2id" b"\x08\0\7cut")
     {9: b'id'}
     """
-    found, at = {}, 0
+    found = {}
+    at = 0
     for _ in range(_MAX_PROPERTIES):
         name = data[at] if at < len(data) else 0
         if name not in _NUMBERS and name not in _STRINGS:

@@ -69,7 +69,8 @@ class Pacer:
 
     def __init__(self, config: ConnectionConfig, lost: asyncio.Future[str] | None = None) -> None:
         self._lost = lost
-        self._profile, self._quotas = config.profile, config.quotas
+        self._profile = config.profile
+        self._quotas = config.quotas
         self._publishing, self._subscribing = asyncio.Lock(), asyncio.Lock()
         self._publish_at = self._subscribe_at = 0.0
         self._retain_at: dict[str, float] = {}
@@ -137,7 +138,8 @@ class QuotaRejections:
         """Record a rejection, which ``what`` describes, if its reason code is a quota's; return whether it is."""
         if code not in QUOTA_CODES:
             return False
-        text, now = f"{what}. {remedy(self._config, code)}", time.monotonic()
+        text = f"{what}. {remedy(self._config, code)}"
+        now = time.monotonic()
         self._count += 1
         self._last = f"{format_time(unix_ms())}: {text}"
         if now - self._logged.get(code, -math.inf) >= _REPEAT:

@@ -26,7 +26,8 @@ def try_each_step(config: ConnectionConfig, *, timeout: float) -> str:
         config: the connection settings.
         timeout: seconds for each step.
     """
-    where, who = f"{config.host}:{config.port}", config.client_id
+    where = f"{config.host}:{config.port}"
+    who = config.client_id
     is_reached = False
     try:
         context = network.tls_context(config)

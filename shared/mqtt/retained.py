@@ -157,7 +157,8 @@ class RetainedMessages:
 
     def close(self) -> None:
         """Stop publishing."""
-        self._closed, self._online = True, False
+        self._closed = True
+        self._online = False
 
     async def run(self) -> None:
         """Publish until cancelled."""
@@ -183,7 +184,8 @@ class RetainedMessages:
     async def _next(self) -> str:
         """Take the next topic whose message the broker lacks, as soon as there is one and a connection."""
         while True:
-            queue, wait = self._first or self._later, None
+            queue = self._first or self._later
+            wait = None
             if self._online and queue:
                 topic = next(iter(queue))
                 message = self._messages[topic]
@@ -235,7 +237,8 @@ class RetainedMessages:
             self._changed.set()
 
     def _confirmed(self, topic: str, message: _Message, *, empty: bool) -> None:
-        message.held, message.rejections = self._clock(), 0
+        message.held = self._clock()
+        message.rejections = 0
         if message.retry is not None:
             message.retry.cancel()
             message.retry = None
@@ -248,7 +251,8 @@ class RetainedMessages:
         while self._cleared and (self._cleared[0][1].held or 0) < message.held - UNSAVED:
             self._drop(*self._cleared.popleft())
         # Once: the same message is published again after a connection is lost.
-        done, message.done = message.done, None
+        done = message.done
+        message.done = None
         if done is not None:
             done()
 

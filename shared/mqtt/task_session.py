@@ -66,8 +66,12 @@ class TaskSession:
         will: WillMessage | None = None,
         state: Path | None = None,
     ) -> None:
-        self.task, self.will, self.left = task, will, False
-        self.on_connect, self.on_message, self.on_disconnect = on_connect, on_message, on_disconnect
+        self.task = task
+        self.will = will
+        self.left = False
+        self.on_connect = on_connect
+        self.on_message = on_message
+        self.on_disconnect = on_disconnect
         self.on_trouble = on_trouble
         filters = self._at_broker(subscriptions)
         self.filters = set(filters)
@@ -75,10 +79,14 @@ class TaskSession:
         self.connection = connection or SharedConnection()
         self._session = session = self.connection.join(self, config, state)
         session.add_subscriptions(filters)
-        self.meter, self.trouble, self.quota = session.meter, session.trouble, session.quota
-        self.certificates, self.statistics = session.certificates, session.statistics
+        self.meter = session.meter
+        self.trouble = session.trouble
+        self.quota = session.quota
+        self.certificates = session.certificates
+        self.statistics = session.statistics
         self.wait_connected = session.wait_connected
-        self.route, self.publish_verbatim = session.route, session.publish
+        self.route = session.route
+        self.publish_verbatim = session.publish
 
     @property
     def config(self) -> ConnectionConfig:
@@ -136,7 +144,8 @@ class TaskSession:
 
     async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:
         """Replace this task's will as `Session.say_goodbye` does."""
-        connection, will = self.connection, self.will
+        connection = self.connection
+        will = self.will
         self.left = True
         if will is not None and tasks.is_bundled(will.topic):
             connection.goodbye = connection.bundle(self.task, will.topic, payload)()

@@ -61,7 +61,8 @@ class Transport:
         self.paused = self.writing = False
         self._loop = asyncio.get_running_loop()
         self._config = config
-        self._version5, self._clean = version5, clean
+        self._version5 = version5
+        self._clean = clean
         self._meter = meter
         self._on_end = on_end
         self._connected: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -90,7 +91,8 @@ class Transport:
         """Run the blocking part of the connect, in a thread that has exclusive use of the client."""
         if not self._connected.set_running_or_notify_cancel():
             return
-        config, client = self._config, self.client
+        config = self._config
+        client = self.client
         try:
             if context := network.tls_context(config, on_socket=self._on_tls_socket):
                 client.tls_set_context(context)

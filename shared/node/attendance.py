@@ -72,7 +72,8 @@ class Attendance:
         """
         absence = self._absences.get(member)
         if absence is not None and absence.rest and not absence.recalled:
-            absence.rest, absence.recalled = 0, True
+            absence.rest = 0
+            absence.recalled = True
 
     def await_everyone(self) -> None:
         """Await every member in the next round, for example because new settings may suit those that were absent."""

@@ -112,7 +112,8 @@ class FleetClock:
             return False
         self._asked_at = steady - _COMPARE_EVERY
         if self._guess and self.is_set:
-            self._guess, self._shift = False, None
+            self._guess = False
+            self._shift = None
         return self._shift is None
 
     def apply_receipt(self, header: bytes, issued_at: int) -> bool:
@@ -128,7 +129,8 @@ class FleetClock:
         # A node that is wrong by years may not make this member's own certificate invalid.
         if issued_at > self.certificate.not_after:
             return False
-        steady, before = self._steady(), self()
+        steady = self._steady()
+        before = self()
         took = steady - self._asked_at
         time = issued_at + took // 2
         if abs(time - before) <= max(TOLERANCE, took):
@@ -141,7 +143,8 @@ class FleetClock:
         """Return both times and what to do; empty where the clocks agree."""
         if not self.offset:
             return ""
-        own, fleet = self._own(), self()
+        own = self._own()
+        fleet = self()
         if self._guess:
             return f"this machine's clock was never set (it reads {format_time(own)}); set it, for example with NTP"
         side = "ahead of" if own > fleet else "behind"

@@ -144,7 +144,8 @@ def fetch_ca(url: str, pinned: bytes, *, via: network.ProxyConfig | None = None)
         NotReachedError: The service did not answer.
     """
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
     ca = HubClient(url, unverified, via).request("/v1/ca")
     if pin(ca) != pinned:
         raise ConfigError(

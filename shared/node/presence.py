@@ -49,7 +49,8 @@ class OwnPresence:
         self.resting = ""
         self.held_back = ""
         self.release = 0
-        self.failure, self.failure_round = "", 0
+        self.failure = ""
+        self.failure_round = 0
         self.work_time = 0
         self.skipped = ""
         self.unusable = 0

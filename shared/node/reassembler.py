@@ -134,7 +134,8 @@ class MessageReassembler:
         sender = self._senders.get(member)
         if sender is None:
             sender = self._senders[member] = _Sender(Assembler(partial(self._check, member)), now)
-        sender.touched, sender.rejected = now, None
+        sender.touched = now
+        sender.rejected = None
         try:
             if (header := parse_inquiry(frame)) is not None:
                 held = sender.assembler.held(header)

@@ -293,7 +293,8 @@ class Service(ABC):
                     await self._status_due.wait()
 
     async def _write_status(self, *, idle: bool = False) -> None:
-        path, status = self._state / STATUS_FILE, self._status()
+        path = self._state / STATUS_FILE
+        status = self._status()
         # Keepalive packets change the traffic counts, which is not worth a write to flash.
         content = repr([value for name, value in status.items() if not name.startswith(("updated", "wire"))])
         if idle and content == self._written and path.exists():

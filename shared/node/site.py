@@ -40,8 +40,10 @@ class SiteServer:
         send_time: Callable[[MemberTopic, MessageId, Digest], None],
         on_other_format: Callable[[str], None],
     ) -> None:
-        self._verifier, self._clock = verifier, clock
-        self._send_time, self._on_other_format = send_time, on_other_format
+        self._verifier = verifier
+        self._clock = clock
+        self._send_time = send_time
+        self._on_other_format = on_other_format
         self.limits = MemberLimits()
 
     def presence(self, topic: MemberTopic, payload: bytes, *, live: bool) -> Presence | None:

@@ -72,7 +72,8 @@ class WaitingService(Service):
         uplink: Uplink | None = None,
     ) -> None:
         super().__init__(identity.certificate.role.name.lower(), identity.certificate, state, monitoring)
-        self._error, self._identity = error, identity
+        self._error = error
+        self._identity = identity
         self._stamps = _stamps(error.paths)
         self._last_status = _last_status(state / STATUS_FILE)
         self._is_task = False

@@ -111,7 +111,8 @@ class _Change:
             most = levels(bits)
             scale = np.float32(_FIXED_CLIP * self.rms / most)
         elif self.kind is TensorKind.TRAINED and not bits:
-            scale, dither = max(scale, np.float32(coarseness * self.level * self.rms)), self.dither
+            scale = max(scale, np.float32(coarseness * self.level * self.rms))
+            dither = self.dither
             rounded = round_balanced if dither is None else lambda values: np.floor(values + dither)
         # A subnormal scale would lose its precision on processors that flush subnormals to zero.
         if not scale >= np.finfo(np.float32).tiny:
@@ -172,16 +173,21 @@ def make_patch(
     wanted = step.astype(np.float64) + residual
     if not np.isfinite(wanted).all():
         raise ValueError("the step contains NaN or infinity")
-    layers, changes = table.layer_sizes(), list[_Change]()
+    layers = table.layer_sizes()
+    changes = list[_Change]()
     for i, (slot, span) in enumerate(zip(table.tensors, table.splits(), strict=True)):
-        kind, part = kinds[i] if kinds else TensorKind.TRAINED, wanted[span].reshape(slot.shape)
+        kind = kinds[i] if kinds else TensorKind.TRAINED
+        part = wanted[span].reshape(slot.shape)
         # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
         # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
         dither = None
-        size, finest = max(rms(step[span]), rms(residual[span]) / 4), _finest_level(layers[i], layers)
+        size = max(rms(step[span]), rms(residual[span]) / 4)
+        finest = _finest_level(layers[i], layers)
         if kind is TensorKind.TRAINED:
             if sketches and sketches[i].slots < slot.size and (sketch := sketches[i].unlift(step[span])) is not None:
-                part, size, finest = sketch.astype(np.float64), rms(sketch), _SKETCH_LEVEL
+                part = sketch.astype(np.float64)
+                size = rms(sketch)
+                finest = _SKETCH_LEVEL
                 # A sketch cannot carry the last error, because the last sketch had another seed.
                 wanted[span] = step[span]
                 dither = np.random.default_rng([i, *sketches[i].seed]).random(part.size)
@@ -200,7 +206,8 @@ def make_patch(
     chosen = 0
     if not bits and len(encode(_COARSENESS[0])) > room:
         chosen = bisect.bisect_left(_COARSENESS[:-1], True, key=lambda each: len(encode(each)) <= room)
-    body, seed = encode(_COARSENESS[chosen]), hashlib.sha256(base).digest()
+    body = encode(_COARSENESS[chosen])
+    seed = hashlib.sha256(base).digest()
     new = _patched(base, table, memoryview(body), seed)
     for slot, span in zip(table.tensors, table.splits(), strict=True):
         wanted[span] -= _weights(new, slot) - _weights(base, slot).astype(np.float64)
@@ -310,7 +317,8 @@ def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: mem
             continue
         values, code = rice.decode(code, slots)
         sketch = CountSketch(seed=seed, tensor=i, size=slot.size, slots=slots)
-        weights, change = _weights(new, slot), sketch.lift(values).astype("<f4")
+        weights = _weights(new, slot)
+        change = sketch.lift(values).astype("<f4")
         # Two statements, two roundings: contracting them into a fused multiply-add would give other bytes.
         with np.errstate(over="ignore", invalid="ignore"):
             change *= np.float32(scale)

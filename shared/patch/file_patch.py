@@ -72,7 +72,8 @@ def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytear
     if hashlib.sha256(base).digest() != start:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     content = decompress(memoryview(patch)[_HEADER.size :], size=len(base))
-    new, words = bytearray(base), len(base) // _WORD
+    new = bytearray(base)
+    words = len(base) // _WORD
     planes = np.frombuffer(content, dtype=np.uint8, count=_WORD * words).reshape(_WORD, words)
     values = np.frombuffer(new, dtype="<u4", count=words)
     for at in range(0, words, _AT_ONCE):

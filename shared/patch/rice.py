@@ -59,7 +59,8 @@ def decode(data: memoryview, count: int) -> tuple[NDArray[np.int16], memoryview]
     """
     values = np.empty(count, np.int16)
     for start in range(0, count, _PARTITION):
-        size, shift = min(_PARTITION, count - start), min(data[0], _WIDTH) if data else 0
+        size = min(_PARTITION, count - start)
+        shift = min(data[0], _WIDTH) if data else 0
         code = np.frombuffer(data[1 : 2 + (shift + _MAX_UNARY) * size // 8], np.uint8)
         bits = np.unpackbits(code, bitorder="little").view(np.bool_)
         ends = np.flatnonzero(bits[shift * size :])[:size]

@@ -30,7 +30,8 @@ def round_balanced(values: Floats) -> Floats:
     by_first = rest.reshape(len(values), -1).T if values.ndim > 1 else rest[:, None]
     up = _largest(by_first, np.rint(by_first.sum(axis=0))).T.reshape(values.shape)
     if values.ndim > 1:
-        priority, sums = rest + up, rest.reshape(-1, *values.shape[-2:]).sum(axis=0)
+        priority = rest + up
+        sums = rest.reshape(-1, *values.shape[-2:]).sum(axis=0)
         if values.ndim == 2:
             up = _largest(priority, np.rint(sums.sum(axis=0)))
         else:

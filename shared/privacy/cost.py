@@ -61,7 +61,8 @@ def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[fl
         Two pairs ``(rho, xi)``. The divergence of integer order ``a`` is at most ``rho * a + xi``.
     """
     l1 = min(math.sqrt(dimension) * l2, l2 * l2)
-    rho, square = l2 * l2 / (2 * variance), variance * variance
+    rho = l2 * l2 / (2 * variance)
+    square = variance * variance
     return (
         (rho + l2 * l2 / (2 * square), max(0.0, (6 * l1 - l2 * l2) / (4 * square))),
         (rho, 1.5 * l1 / variance),
@@ -129,7 +130,8 @@ def check_promise(privacy: Privacy, dimension: int) -> None:
 
 def gaussian_delta(ratio: float, epsilon: float) -> float:
     """Return the delta of a Gaussian with this ratio of sensitivity to deviation (Balle and Wang 2018, theorem 8)."""
-    near, far = epsilon / ratio - ratio / 2, epsilon / ratio + ratio / 2
+    near = epsilon / ratio - ratio / 2
+    far = epsilon / ratio + ratio / 2
     return math.exp(_log_tail(near)) - math.exp(epsilon + _log_tail(far))
 
 

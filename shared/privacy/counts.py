@@ -34,6 +34,7 @@ def append_counts(delta: Floats, query: CountQuery, values: Sequence[float], *, 
     # Only perplexity needs the number of targets, which would take most of the norm.
     counts[0] *= query.log_loss
     counts *= COUNTS_NORM * norm / max(float(np.linalg.norm(counts)), 1.0)
-    length, room = float(np.linalg.norm(delta.astype(np.float64))), norm * math.sqrt(1 - COUNTS_NORM**2)
+    length = float(np.linalg.norm(delta.astype(np.float64)))
+    room = norm * math.sqrt(1 - COUNTS_NORM**2)
     beyond = room < length < math.inf
     return np.concatenate([delta * (room / length) if beyond else delta, counts], dtype=delta.dtype), beyond

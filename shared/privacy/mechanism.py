@@ -56,7 +56,8 @@ def coordinator_sigma(privacy: Privacy) -> float:
 
 def total_sigma(privacy: Privacy, count: int) -> float:
     """Estimate the deviation of all noise on a value in the total of ``count`` contributions, for reports."""
-    devices, gateways = math.sqrt(count) * device_sigma(privacy), math.sqrt(privacy.sums) * gateway_sigma(privacy)
+    devices = math.sqrt(count) * device_sigma(privacy)
+    gateways = math.sqrt(privacy.sums) * gateway_sigma(privacy)
     return math.hypot(devices, gateways, coordinator_sigma(privacy))
 
 

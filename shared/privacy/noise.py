@@ -50,11 +50,13 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
     if not sigma <= MAX_SIGMA:
         raise ValueError(f"sigma must be at most 2**40, not {sigma}")
     total: Integers = np.zeros(count, dtype=np.int64)
-    factor, draw = 1, 0
+    factor = 1
+    draw = 0
     while sigma > tables.MAX_SIGMA:
         _add(total, tables.discrete_gaussian(_BASE), _key(key, draw), factor)
         sigma = math.sqrt(sigma * sigma - _BASE * _BASE) / _STEP
-        factor, draw = factor * _STEP, draw + 1
+        factor = factor * _STEP
+        draw = draw + 1
     _add(total, tables.discrete_gaussian(sigma), _key(key, draw), factor)
     return total
 

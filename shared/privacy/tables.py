@@ -61,7 +61,9 @@ class ThresholdTable:
 
 def _table(weights: list[int]) -> ThresholdTable:
     """Return the table of magnitudes with these weights."""
-    total, reached, thresholds = sum(weights), 0, []
+    total = sum(weights)
+    reached = 0
+    thresholds = []
     for weight in weights:
         reached += weight
         threshold = ((reached << UNIFORM_BITS) + total // 2) // total
@@ -95,7 +97,8 @@ def discrete_gaussian(sigma: float) -> ThresholdTable:
     # p(k + 1) / p(k) = q**(2k + 1): the ratio itself falls by q**2 each time.
     ratio = int(with_scale)
     fall = ratio * ratio >> _SCALE
-    weight, weights = 1 << _SCALE, [1 << (_SCALE - 1)]
+    weight = 1 << _SCALE
+    weights = [1 << (_SCALE - 1)]
     while weight >> (_SCALE - _TAIL):
         weight = weight * ratio >> _SCALE
         ratio = ratio * fall >> _SCALE
@@ -115,8 +118,11 @@ def skellam(sigma: float) -> ThresholdTable:
     # P(k) ~ I_k(variance), by Miller's backward recurrence I_{k-1} = I_{k+1} + (2k / variance) I_k, normalized at the
     # end. It starts far enough out that the initial values do not matter.
     at = int(16 * sigma) + 64
-    above, here, weights = 0, 1 << _SCALE, []
-    numerator, denominator = variance.numerator, variance.denominator
+    above = 0
+    here = 1 << _SCALE
+    weights = []
+    numerator = variance.numerator
+    denominator = variance.denominator
     for k in range(at, 0, -1):
         weights.append(here)
         above, here = here, above + 2 * k * denominator * here // numerator

@@ -34,7 +34,8 @@ def hkdf(secret: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
     """HKDF-SHA256 (RFC 5869): ``size`` bytes, at most 255 blocks of 32."""
     assert 0 < size <= 255 * _BLOCK
     extracted = hmac.digest(salt or bytes(_BLOCK), secret, "sha256")
-    found, block = b"", b""
+    found = b""
+    block = b""
     for counter in range(1, -(-size // _BLOCK) + 1):
         block = hmac.digest(extracted, block + info + bytes([counter]), "sha256")
         found += block

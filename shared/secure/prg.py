@@ -71,7 +71,8 @@ def _add_batch(words: Words, encryptors: list[Any], combine: np.ufunc) -> None:
     stream = np.frombuffer(buffer, dtype="<u8")
     for start in range(0, words.size, _CHUNK):
         part = words[start : start + _CHUNK]
-        zeros, masks = _ZEROS[: 8 * part.size], stream[: part.size]
+        zeros = _ZEROS[: 8 * part.size]
+        masks = stream[: part.size]
         for encryptor in encryptors:
             size = encryptor.update_into(zeros, buffer)
             assert size == 8 * part.size

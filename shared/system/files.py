@@ -41,7 +41,8 @@ class Disk:
             view = memoryview(data)
             while view:
                 written = os.pwrite(descriptor, view, offset)
-                view, offset = view[written:], offset + written
+                view = view[written:]
+                offset = offset + written
             if sync:
                 _sync_data(descriptor)
         finally:

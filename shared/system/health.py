@@ -34,7 +34,8 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
         now: unix milliseconds.
         old: the age in seconds above which a status is stale.
     """
-    updated, not_ready_reason = status.get("updated"), status.get("not_ready_reason", "")
+    updated = status.get("updated")
+    not_ready_reason = status.get("not_ready_reason", "")
     if not isinstance(updated, int):
         return "the status file has no timestamp"
     age = (now - updated) / 1000
@@ -88,7 +89,8 @@ def read(path: Path) -> dict[str, Any]:
         StorageError: it is corrupt.
     """
     try:
-        table, touched = json.loads(path.read_text()), path.stat().st_mtime_ns // 1_000_000
+        table = json.loads(path.read_text())
+        touched = path.stat().st_mtime_ns // 1_000_000
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; the service creates this file when it starts") from error
     except ValueError as error:

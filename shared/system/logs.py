@@ -223,4 +223,5 @@ def set_log_identity(id: str, site: str) -> None:
     """Add the member's id and site to all later JSON log lines."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler.formatter, JsonFormatter):
-            handler.formatter.id, handler.formatter.site = id, site
+            handler.formatter.id = id
+            handler.formatter.site = site

@@ -55,9 +55,11 @@ class MirroredFile:
         """Make ``content`` durable. After a power cut, `read` returns it or the content before it."""
         self._sequence += 1
         data = add_checksum(_PREFIX.pack(self._sequence, len(content)) + content)
-        first, second = self.paths[self._sequence % 2], self.paths[1 - self._sequence % 2]
+        first = self.paths[self._sequence % 2]
+        second = self.paths[1 - self._sequence % 2]
         # After a start or an error, it is unknown which copy is durable. So neither may be torn.
-        in_place, self._in_place = self._in_place, False
+        in_place = self._in_place
+        self._in_place = False
         if in_place:
             self._disk.write_at(first, 0, data, sync=True)
             self._disk.write_at(second, 0, data)

@@ -97,7 +97,8 @@ def _address(text: str) -> str:
 
 def _watchdog(environ: Mapping[str, str]) -> int:
     """Return systemd's watchdog timeout in microseconds, or 0 if there is none."""
-    text, pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    text = environ.get("WATCHDOG_USEC", "")
+    pid = environ.get("WATCHDOG_PID", "")
     # Child processes inherit the watchdog variables of their parent.
     if not text.isdecimal() or (pid and pid != str(os.getpid())):
         return 0

@@ -93,7 +93,8 @@ def is_admitted(device: AdmittedDevice, fleet: str, authority: bytes) -> bool:
     """Return whether every field of ``device`` follows from a grant of the authority with this public key."""
     if len(device.admission) != ADMISSION_SIZE:
         return False
-    key, endorsement = device.admission[:_KEY_SIZE], device.admission[-SIGNATURE_SIZE:]
+    key = device.admission[:_KEY_SIZE]
+    endorsement = device.admission[-SIGNATURE_SIZE:]
     grant = Grant(
         number=device.serial // SERIALS,
         key=key,

@@ -85,7 +85,8 @@ class Seal(Generic[T]):
         named = data[4 : 4 + _KEY_SIZE]
         if key is not None and named != key:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the message was signed by an unexpected key")
-        signature, encoded = data[4 + _KEY_SIZE : _OVERHEAD], data[_OVERHEAD:]
+        signature = data[4 + _KEY_SIZE : _OVERHEAD]
+        encoded = data[_OVERHEAD:]
         if not signature_is_good(named, self._signed(named, encoded), signature):
             raise RemoteProtocolError(
                 RejectReason.BAD_SIGNATURE, "the message was not signed by the key specified in it"

@@ -69,7 +69,8 @@ def parse_signed(build: Callable[..., T], text: str, *, where: str) -> tuple[T, 
     Raises:
         ConfigError: the file is invalid.
     """
-    table, unknown = _table(text, where), ""
+    table = _table(text, where)
+    unknown = ""
     while True:
         try:
             return build(table, where=where), unknown
@@ -86,7 +87,8 @@ def _remove(table: dict[str, Any], path: list[str]) -> None:
     node: Any = table
     for step in path:
         if isinstance(node, dict):
-            table, key = node, step
+            table = node
+            key = step
         node = node[step if isinstance(node, dict) else int(step)]
     del table[key]
 

@@ -99,7 +99,8 @@ def parse_invitation(text: str) -> Invitation:
         data = base64.urlsafe_b64decode("".join(rest.split()) + "==")
     except ValueError:
         data = b""
-    body, checksum = data[:-4], data[-4:]
+    body = data[:-4]
+    checksum = data[-4:]
     if zlib.crc32(body).to_bytes(4) != checksum:
         raise ConfigError("the invitation is truncated or corrupt: its checksum does not match. Copy all of it again")
     try:

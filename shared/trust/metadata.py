@@ -94,7 +94,8 @@ class TrustSet:
         try:
             self._follow(bundle.roots)
             _check_expiry(self._root, "root", now)
-            timestamp, old = self._timestamp(bundle), self._current
+            timestamp = self._timestamp(bundle)
+            old = self._current
             same_root = self._root.signed.version == before
             if same_root and old is not None and timestamp.signed.version == old.timestamp.signed.version:
                 return False
@@ -103,7 +104,9 @@ class TrustSet:
             if self._root.signed.version != before:
                 self._reconsider()
             raise
-        self._current, self.trust, self.bundle = current, trust, data
+        self._current = current
+        self.trust = trust
+        self.bundle = data
         return True
 
     # --- Root ---------------------------------------------------------------------------------------------------------
@@ -111,7 +114,8 @@ class TrustSet:
     def _follow(self, roots: tuple[bytes, ...]) -> None:
         """Follow the chain of roots as far as it goes; each step that holds counts."""
         for data in roots[self._root.signed.version :]:
-            old, new = self._root, tuf.parse(Root, data)
+            old = self._root
+            new = tuf.parse(Root, data)
             if new.signed.version != old.signed.version + 1:
                 raise bad(
                     f"expected version {old.signed.version + 1} of the root metadata, found version "
@@ -122,7 +126,8 @@ class TrustSet:
             for role in (Timestamp.type, Snapshot.type):
                 if tuf.keys_of(old.signed, role).keys() - tuf.keys_of(new.signed, role).keys():
                     self._current = None
-            self._root, self.root = new, data
+            self._root = new
+            self.root = data
 
     def _reconsider(self) -> None:
         """Keep only the current metadata that is still valid under a newer root."""
@@ -150,7 +155,8 @@ class TrustSet:
 
     def _timestamp(self, bundle: TrustBundle) -> Metadata[Timestamp]:
         """Return the timestamp, if it is signed and not older than the current one."""
-        old, timestamp = self._current, tuf.parse(Timestamp, bundle.timestamp)
+        old = self._current
+        timestamp = tuf.parse(Timestamp, bundle.timestamp)
         tuf.verify(timestamp, self._root.signed, Timestamp.type)
         if old is not None:
             _not_older("timestamp", timestamp.signed.version, old.timestamp.signed.version)
@@ -160,7 +166,8 @@ class TrustSet:
 
     def _verify(self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: int | None) -> tuple[_Current, Trust]:
         """Verify all parts that the timestamp names; without ``now`` nothing can have expired."""
-        root, old = self._root.signed, self._current
+        root = self._root.signed
+        old = self._current
         _check_expiry(timestamp, "timestamp", now)
         tuf.check_file(timestamp.signed.snapshot_meta, bundle.snapshot, "snapshot")
         snapshot = tuf.parse(Snapshot, bundle.snapshot)

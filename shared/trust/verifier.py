@@ -220,7 +220,8 @@ class Verifier:
     def snapshot(self) -> Verifier:
         """Return a copy for another thread or process. It can be pickled, and later changes do not affect it."""
         other = copy.copy(self)
-        other._known, other.followers = OrderedDict(), []
+        other._known = OrderedDict()
+        other.followers = []
         other.expiry_lead = partial(int, self.expiry_lead())
         return other
 
@@ -257,7 +258,8 @@ class Verifier:
         self._revocations = revocations
         self._revoked = RevokedSerials(revocations.serials)
         self._revoked_devices = frozenset(revocations.devices)
-        self._have_list, self._unread = True, None
+        self._have_list = True
+        self._unread = None
         for follower in self.followers:
             follower.revoke(revocations)
         return True

@@ -68,7 +68,8 @@ class PendingBroadcasts:
 
     def take_missing(self) -> list[Broadcast]:
         """Remove and return the broadcasts to subscribe to again."""
-        missing, self._missing = self._missing, set()
+        missing = self._missing
+        self._missing = set()
         return sorted(missing)
 
     def keep(self, topic: str, payload: bytes) -> None:
@@ -84,5 +85,6 @@ class PendingBroadcasts:
         if not self._changed:
             return []
         self._changed = False
-        messages, self._messages = self._messages, {}
+        messages = self._messages
+        self._messages = {}
         return list(messages.items())

@@ -100,7 +100,8 @@ def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Return tag and content of each element of DER, in order."""
     at = 0
     while at < len(data):
-        tag, length = data[at], data[at + 1]
+        tag = data[at]
+        length = data[at + 1]
         at += 2
         if length & 0x80:
             size = length & 0x7F

@@ -80,7 +80,8 @@ class Bulletin:
         if len(payload) > limits.SHORT_MESSAGE:
             detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.SHORT_MESSAGE}"
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
-        at, entries = len(_MAGIC) + 1, []
+        at = len(_MAGIC) + 1
+        entries = []
         if len(payload) < at or not payload.startswith(_MAGIC) or payload[at - 1] > len(TOPICS):
             raise RemoteProtocolError(RejectReason.MALFORMED, "the bulletin's magic number or entry count is invalid")
         for _ in range(payload[at - 1]):
@@ -149,7 +150,8 @@ class MessageCache:
 
     def _dictionary(self, kind: MessageKind, patch: bytes) -> bytes:
         """Return the previous message of a kind, followed by the hashes that the next one probably contains."""
-        previous, plan = self.messages.get(kind), self.messages.get(MessageKind.PLAN)
+        previous = self.messages.get(kind)
+        plan = self.messages.get(MessageKind.PLAN)
         context = b""
         if kind is MessageKind.MANIFEST:
             # A patch begins with the hash of its target.

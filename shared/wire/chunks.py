@@ -206,7 +206,8 @@ class Assembler:
         self._missing.discard(chunk.index)
         if self._missing:
             return None
-        header, buffer = self._header, self._buffer
+        header = self._header
+        buffer = self._buffer
         assert header is not None
         self.clear()
         return header, memoryview(buffer)[header.size :]

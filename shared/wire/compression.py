@@ -54,7 +54,8 @@ def max_compressed(size: int) -> int:
 def store(raw: bytes) -> bytes:
     """Return a zstd frame of raw blocks (RFC 8878, section 3.1.1): equal data always give equal bytes."""
     # The descriptor specifies one segment, and a content size of four bytes.
-    frame, most = [zstandard.FRAME_HEADER, b"\xa0", len(raw).to_bytes(4, "little")], zstandard.BLOCKSIZE_MAX
+    frame = [zstandard.FRAME_HEADER, b"\xa0", len(raw).to_bytes(4, "little")]
+    most = zstandard.BLOCKSIZE_MAX
     for at in range(0, len(raw), most):
         block = raw[at : at + most]
         frame += [(len(block) << 3 | (at + most >= len(raw))).to_bytes(3, "little"), block]
@@ -134,7 +135,9 @@ def _check_blocks(raw: memoryview, at: int, checksum: bool, most: int) -> None:
         if at + _BLOCK_HEADER > len(raw):
             raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame ends before its last block")
         header = int.from_bytes(raw[at : at + _BLOCK_HEADER], "little")
-        last, kind, length = header & 1, header >> 1 & 3, header >> 3
+        last = header & 1
+        kind = header >> 1 & 3
+        length = header >> 3
         at += _BLOCK_HEADER + (1 if kind == _RLE_BLOCK else length)
         if last:
             break

@@ -43,7 +43,8 @@ def toggle_hash(message: bytes) -> bytes:
         RemoteProtocolError: as `parse_header`.
     """
     signed = split_fraction(message)[0]
-    header, end = parse_header(signed), len(message) - len(signed) + FIELDS_SIZE
+    header = parse_header(signed)
+    end = len(message) - len(signed) + FIELDS_SIZE
     toggled = bytes(a ^ b for a, b in zip(header.fields.body_hash, digest(signed[header.size :]), strict=True))
     return message[: end - len(toggled)] + toggled + message[end:]
 

@@ -55,7 +55,8 @@ def fraction_with_room(plan: Plan, plan_hash: Digest, *, devices: Iterable[str],
         devices: The ids of the devices that could send an update to this gateway and are not quarantined.
         others: The number of such devices below other gateways, whose ids are not known.
     """
-    room, fraction = plan.quorum.cohort_cap, plan.eligibility.fraction
+    room = plan.quorum.cohort_cap
+    fraction = plan.eligibility.fraction
     needed = max(plan.quorum.minimum, plan.fewest_per_site)
     draws = sorted(_draw(plan_hash, each) for each in devices)
     count = len(draws) + others
@@ -89,7 +90,8 @@ def site_fraction(
         ready: The owner of each device that can train now. An unknown owner is given as a unique value.
         others: The same for devices that may become ready before the deadline.
     """
-    fraction, secure = plan.eligibility.fraction, plan.secure
+    fraction = plan.eligibility.fraction
+    secure = plan.secure
     if secure is None:
         return fraction
     for owners in (ready, {**ready, **others}):
@@ -99,7 +101,9 @@ def site_fraction(
         return 0.0
     if fraction >= 1:
         return fraction
-    wanted, needed, found = min(secure.minimum_cohort + SPARE, plan.quorum.cohort_cap), 1.0, set[str]()
+    wanted = min(secure.minimum_cohort + SPARE, plan.quorum.cohort_cap)
+    needed = 1.0
+    found = set[str]()
     for count, (draw, owner) in enumerate(sorted((_draw(plan_hash, name), owner) for name, owner in owners.items())):
         if count >= wanted and len(found) >= secure.minimum_owners:
             needed = math.nextafter(draw / _SPAN, 0)

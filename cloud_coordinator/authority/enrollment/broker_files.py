@@ -50,7 +50,8 @@ def broker_files(
     """
     authority = enroller.settings.authority
     try:
-        bundle, crl = (authority / BUNDLE).read_bytes(), (authority / CRL).read_bytes()
+        bundle = (authority / BUNDLE).read_bytes()
+        crl = (authority / CRL).read_bytes()
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
     try:

@@ -26,7 +26,8 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
         ConfigError: An argument is invalid. Nothing has changed.
         StorageError: The registry cannot be used.
     """
-    operation, authority = command.body.operation, enroller.settings.authority
+    operation = command.body.operation
+    authority = enroller.settings.authority
     if isinstance(operation, hub.FetchBrokerFiles):
         for site, broker in Network.load(authority).brokers.items():
             if broker.key == command.key.hex():

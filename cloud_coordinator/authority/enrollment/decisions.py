@@ -56,7 +56,8 @@ class DecisionFiles:
     """Reads `Decisions` again only when a file has changed, because a revocation list can have thousands of entries."""
 
     def __init__(self, directory: Path, identity: Identity) -> None:
-        self._directory, self._identity = directory, identity
+        self._directory = directory
+        self._identity = identity
         self._cached: tuple[list[tuple[int, int]], Decisions] | None = None
 
     def read(self) -> Decisions:
@@ -74,7 +75,8 @@ class DecisionFiles:
         return self._cached[1]
 
     def _load(self) -> Decisions:
-        verifier, signed_at = self._identity.verifier(), 0
+        verifier = self._identity.verifier()
+        signed_at = 0
         path = self._directory / REVOCATIONS
         if path.exists():
             signed = path.read_bytes()

@@ -59,7 +59,8 @@ def create_state(settings: EnrollConfig, *, now: int) -> None:
     Raises:
         ConfigError: the identity is invalid.
     """
-    state, own = settings.state, Identity.load(settings.identity, role=Role.ENROLLER)
+    state = settings.state
+    own = Identity.load(settings.identity, role=Role.ENROLLER)
     if (state / "ca.key").exists():
         return
     # The service can replace this file, and `sudo fleetfed join` runs outside the service's sandbox.
@@ -68,7 +69,8 @@ def create_state(settings: EnrollConfig, *, now: int) -> None:
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     EnrollmentStore(state / "enroll.sqlite").close()
     AuditLog(state, own.key, own.encoded_certificate).append(now=now)
-    fleet, name = own.certificate.fleet, own.certificate.id
+    fleet = own.certificate.fleet
+    name = own.certificate.id
     TlsAuthority.create(state / "ca.crt", state / "ca.key", fleet, name, now=now, devices=True)
 
 
@@ -440,7 +442,8 @@ class Enroller:
             return self._named(names)
 
     def _named(self, names: Sequence[str]) -> list[Device]:
-        decisions, found = self.decisions.read(), []
+        decisions = self.decisions.read()
+        found = []
         for name in names:
             device = self._store.device(id=name)
             if device is None and name.startswith("i-"):

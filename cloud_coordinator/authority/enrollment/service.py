@@ -129,7 +129,8 @@ class EnrollService(Service):
             return _error(HTTPStatus.LENGTH_REQUIRED, str(RejectReason.MALFORMED), "Content-Length is required")
         if request.content_length > limit:
             return _rejection(RemoteProtocolError(RejectReason.TOO_LARGE, f"the request exceeds {limit} bytes"))
-        body, purpose = await request.content.read(), _PURPOSES.get(request.path)
+        body = await request.content.read()
+        purpose = _PURPOSES.get(request.path)
         what = purpose or "run a command"
         try:
             answer = await (self._certify(body, purpose) if purpose else self._command(body))

@@ -214,7 +214,8 @@ class EnrollmentStore:
         """Store a new record."""
         names = _columns(type(record))
         values = [getattr(record, name) for name in names]
-        table, marks = _TABLES[type(record)], ", ".join("?" * len(values))
+        table = _TABLES[type(record)]
+        marks = ", ".join("?" * len(values))
         self._db.execute(f"INSERT INTO {table} ({', '.join(names)}) VALUES ({marks})", values)  # noqa: S608
 
     def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:

@@ -133,7 +133,8 @@ def move(
     site = _known_site(keyring, site)
     with lock_file(keyring.directory / ".moves.lock", wait=True):
         keyring.revoke([], now=now, active=active)
-        moves, verifier = read_moves(keyring.directory), keyring.verifier()
+        moves = read_moves(keyring.directory)
+        verifier = keyring.verifier()
         abouts = []
         for reported in devices:
             last = moves.get(reported.id, Move(device=reported, former=()))

@@ -41,7 +41,8 @@ def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     Raises:
         ConfigError: the chain has no root, or the list is invalid, has expired or is from another CA.
     """
-    certificates, data = read_certificates(chain), crl.read_bytes()
+    certificates = read_certificates(chain)
+    data = crl.read_bytes()
     if not any(each.issuer == each.subject for each in certificates):
         raise ConfigError(f"{chain} has no root certificate, which brokers need; append the rest of the chain")
     try:

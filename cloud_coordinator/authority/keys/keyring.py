@@ -218,7 +218,8 @@ class Keyring:
         path = directory / "fleet.toml"
         try:
             fleet = tomllib.loads(path.read_text("utf-8-sig"))
-            name, public = fleet["fleet"], bytes.fromhex(fleet["authority"])
+            name = fleet["fleet"]
+            public = bytes.fromhex(fleet["authority"])
         except FileNotFoundError:
             raise ConfigError(f"{directory} has no keys; check --dir, or create a fleet with `fleetfed init`") from None
         except OSError as error:
@@ -377,7 +378,8 @@ class Keyring:
             self._audit("keys.extend", abouts, now)
             self._write([extended.get(member.serial, member) for member in self.members])
             for member in extended.values():
-                directory, lifetime = self.identity_directory(member.id), (member.not_after - now) // DAY
+                directory = self.identity_directory(member.id)
+                lifetime = (member.not_after - now) // DAY
                 authorities.extend(member.id, member.role, directory / TLS_DIRECTORY, now=now, days=lifetime)
                 if (crl := directory / TLS_DIRECTORY / "crl.pem").exists():
                     # Copying the directory to the broker must not bring back an older list.
@@ -453,7 +455,8 @@ class Keyring:
         """
         self._authority.unlock()
         with self._locked():
-            members, authorities = self.members, Pki.open(self.directory / "tls")
+            members = self.members
+            authorities = Pki.open(self.directory / "tls")
             # A crash between registry and lists may have left the lists outdated.
             self._revocation_lists(members, authorities, now=now, active=active)
             numbers = {name: int(name) for name in names if name.isdecimal() and len(name) < 20}

@@ -82,7 +82,8 @@ class OnlineTrust:
         Raises:
             RemoteProtocolError: it does not parse.
         """
-        offered, held = _decode(data), self._parts
+        offered = _decode(data)
+        held = self._parts
         return _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
 
     def offer(self, data: bytes, *, now: int) -> bool:
@@ -122,7 +123,8 @@ class OnlineTrust:
 
     def _sign(self, parts: TrustBundle, now: int, *, fresh: bool) -> bool:
         root = tuf.parse(Root, parts.roots[-1]).signed
-        timestamp_key, snapshot_key = self._key(root, Timestamp.type), self._key(root, Snapshot.type)
+        timestamp_key = self._key(root, Timestamp.type)
+        snapshot_key = self._key(root, Snapshot.type)
         # Metadata signed by a removed key is void, including its version.
         before = _signed_by(timestamp_key, self._timestamp())
         snapshot_before = _signed_by(snapshot_key, self._snapshot())
@@ -145,7 +147,8 @@ class OnlineTrust:
         if len(data) > MAX_BUNDLE:
             raise tuf.bad(f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE} bytes")
         self.store.take(data, now=now)
-        self._parts, self._unknown = signed, ""
+        self._parts = signed
+        self._unknown = ""
         self.due = now + TIMESTAMP_LIFETIME // 2
         return True
 

@@ -259,7 +259,8 @@ class Owners:
             raise ConfigError("--new-key replaces exactly one root or targets key; name that key with --old-key")
         if successor is not None and successor.id.hex() in before.keys:
             raise ConfigError(f"the root already lists the key {successor.id.hex()}; use a new key")
-        roles, made = {}, []
+        roles = {}
+        made = []
         for role in ROLES:
             held = list(tuf.keys_of(before, role).values())
             if role == rotate:
@@ -321,7 +322,8 @@ class Owners:
         """
         locked: list[ConfigError] = []
         at_hand = {key.id: key for key in (*_keys_in(self.directory).values(), *keys)}
-        root, word = self.staged(Root), self.staged(Targets)
+        root = self.staged(Root)
+        word = self.staged(Targets)
         if root is not None:
             locked += _sign_rightful(root, (self.root.signed, root.signed), Root.type, list(at_hand.values()))
             write_atomic(self.directory / "staged" / "root.json", root.to_bytes())
@@ -340,7 +342,8 @@ class Owners:
 
     def missing(self) -> list[MissingSignatures]:
         """Return the signatures that staged metadata still needs."""
-        root, word = self.staged(Root), self.staged(Targets)
+        root = self.staged(Root)
+        word = self.staged(Targets)
         found: list[MissingSignatures | None] = []
         if root is not None:
             found += [_missing(root, by, Root.type) for by in (self.root.signed, root.signed)]
@@ -352,7 +355,8 @@ class Owners:
         return list(dict.fromkeys(each for each in found if each is not None))
 
     def _activate(self) -> None:
-        root, word = self.staged(Root), self.staged(Targets)
+        root = self.staged(Root)
+        word = self.staged(Targets)
         # Targets are replaced before the root: if the directory is opened in between, the targets are valid under both
         # roots, or must be signed again. Listed files are written before the metadata that lists them.
         if word is not None:
@@ -405,7 +409,8 @@ def _keys_in(directory: Path) -> dict[str, SigningKey]:
 
 
 def _new_key(directory: Path, name: str, passphrase: str) -> SigningKey:
-    offline, key = name.startswith(OFFLINE), SigningKey.generate()
+    offline = name.startswith(OFFLINE)
+    key = SigningKey.generate()
     if offline and passphrase:
         key = key.encrypted(passphrase)
     key.save(directory / ("offline" if offline else "online") / f"{name}.key")

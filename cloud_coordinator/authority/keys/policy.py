@@ -51,7 +51,8 @@ def with_model(policy: Policy, model: Path) -> Policy:
         ConfigError: the file or its card cannot be read, or they do not match.
     """
     try:
-        data, card = model.read_bytes(), model.with_suffix(".card").read_bytes()
+        data = model.read_bytes()
+        card = model.with_suffix(".card").read_bytes()
         ModelCard.decode(card).check_file(data)
     except OSError as error:
         raise ConfigError(
@@ -59,7 +60,8 @@ def with_model(policy: Policy, model: Path) -> Policy:
         ) from error
     except RemoteProtocolError as error:
         raise ConfigError(f"the model card for {model} is invalid: {error}; build the model again") from error
-    cards, models = (*policy.cards, publishable_card(card).ref.digest), (*policy.models, hashlib.sha256(data).digest())
+    cards = (*policy.cards, publishable_card(card).ref.digest)
+    models = (*policy.models, hashlib.sha256(data).digest())
     return replace(policy, cards=tuple(dict.fromkeys(cards)), models=tuple(dict.fromkeys(models)))
 
 

@@ -89,7 +89,9 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: in
         signatures that are missing until the current online services are listed.
     """
     owners = owners_of(keyring)
-    online, missing, new = online_of(keyring), [], list(members)
+    online = online_of(keyring)
+    missing = []
+    new = list(members)
     if not owners.lists(online):
         owners.stage_targets(now=now, online=online)
         missing = owners.sign()

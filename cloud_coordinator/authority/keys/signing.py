@@ -36,7 +36,8 @@ def export(owners: Owners, path: Path) -> list[MissingSignatures]:
     Raises:
         ConfigError: nothing is staged.
     """
-    root, targets = owners.staged(Root), owners.staged(Targets)
+    root = owners.staged(Root)
+    targets = owners.staged(Targets)
     if root is None and targets is None:
         raise ConfigError("no trust metadata is staged, so there is nothing to sign")
     request: _Request = {"root": json.loads(owners.roots[-1]), "next": {}, "files": {}}
@@ -58,7 +59,8 @@ def sign_file(path: Path, keys: Sequence[SigningKey]) -> list[str]:
     """
     request = _read(path)
     before = _part(Root, request["root"], path)
-    root, targets = _next(Root, request, path), _next(Targets, request, path)
+    root = _next(Root, request, path)
+    targets = _next(Targets, request, path)
     if targets is not None:
         for name, target in targets.signed.targets.items():
             try:
@@ -104,7 +106,8 @@ def take_back(owners: Owners, path: Path) -> list[MissingSignatures]:
 
 
 def _merged(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
-    came, staged = _next(cls, request, path), owners.staged(cls)
+    came = _next(cls, request, path)
+    staged = owners.staged(cls)
     if came is None:
         return None
     if staged is None or came.signed_bytes != staged.signed_bytes:

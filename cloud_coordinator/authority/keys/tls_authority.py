@@ -63,7 +63,8 @@ class TlsAuthority:
                 that (extended key usage, name constraint).
         """
         private = new_key()
-        at, subject = to_datetime(now), _name(fleet, "authority", f"{fleet} {name} CA")
+        at = to_datetime(now)
+        subject = _name(fleet, "authority", f"{fleet} {name} CA")
         builder = (
             _builder(subject, subject, private.public_key(), at, at + timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -57,7 +57,8 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
         warning = "fleetfed keys renew-metadata" if expires - now <= WARN_BEFORE[cls.type] else ""
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
-        versions, expiries = live.versions, live.expiries
+        versions = live.versions
+        expiries = live.expiries
         for role in (tuf.Snapshot.type, tuf.Timestamp.type):
             if role in expiries:
                 expires = expiries[role]
@@ -73,7 +74,8 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
 
 
 def _certificates(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
-    roles, expiries = {member.serial: member.role.value for member in keyring.members}, keyring.expiries()
+    roles = {member.serial: member.role.value for member in keyring.members}
+    expiries = keyring.expiries()
     unlisted = set()
     listed = {
         MemberRole.COORDINATOR: set(tuf.keys_of(owners.targets.signed, tuf.ROUNDS)),

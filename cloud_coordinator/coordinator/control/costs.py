@@ -26,7 +26,9 @@ class CostCommands:
 
     def page(self, query: ListCosts) -> CostPage:
         """Return a page of the costs by round, site or owner, and the total of all pages."""
-        by, size, recent = query.by.value, report.MAX_ROWS, self.versions.recent
+        by = query.by.value
+        size = report.MAX_ROWS
+        recent = self.versions.recent
         (total,) = self.store.costs(first=query.first, last=query.last)
         sums = self.store.costs(first=query.first, last=query.last, by=by, skip=query.skip, limit=size + 1)
         return CostPage(

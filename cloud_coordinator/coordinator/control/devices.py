@@ -163,14 +163,17 @@ def list_devices(
         software=_most_common(map(_software, found)),
     )
     rows: list[DeviceRow] = []
-    size, following, last = 0, "", (0, "", "")
+    size = 0
+    following = ""
+    last = (0, "", "")
     # Keeping a key for every device of a large fleet would cost more in garbage collection than all the rest.
     for key, gateway, device in nsmallest(query.limit + 1, remaining(), key=itemgetter(0)):
         plain = codec.encode(device)
         if rows and (len(rows) >= query.limit or size + len(plain) > _PAGE):
             following = "/".join(map(str, last))
             break
-        size, last = size + len(plain), key
+        size = size + len(plain)
+        last = key
         remarks = notes(device, quarantined=quarantined, now=now) + (
             ["its gateway is offline"] if gateway in away else []
         )

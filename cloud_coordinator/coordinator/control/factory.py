@@ -38,8 +38,12 @@ def command_handler(coordinator: Coordinator, restart: Callable[[], None] = lamb
 
 def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispatcher:
     shared = coordinator.shared
-    config, store, clock = coordinator.context.config, coordinator.context.store, coordinator.context.clock
-    machine, fleet, versions = coordinator.machine, coordinator.fleet, coordinator.versions
+    config = coordinator.context.config
+    store = coordinator.context.store
+    clock = coordinator.context.clock
+    machine = coordinator.machine
+    fleet = coordinator.fleet
+    versions = coordinator.versions
     uploads = partial(Uploads, shared.config.state)
     models = ModelCommands(
         config=config,

@@ -80,7 +80,8 @@ class FleetCommands:
 
     async def devices(self, query: commands.ListDevices) -> DevicePage:
         """Return a page of the devices that match a query."""
-        lists, quarantined = dict(self.fleet.lists), self.quarantine.devices
+        lists = dict(self.fleet.lists)
+        quarantined = self.quarantine.devices
         away = {name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)}
         # A large fleet takes a second, during which rounds must continue.
         return await asyncio.to_thread(
@@ -95,7 +96,8 @@ class FleetCommands:
 
     def member(self, query: commands.ShowMember) -> GatewayDetails | DeviceDetails:
         """Return one gateway with its devices, or one device."""
-        fleet, name = self.fleet, query.id
+        fleet = self.fleet
+        name = query.id
         if name in fleet.presences or name in fleet.device_counts:
             listed = fleet.lists.get(name, DeviceList())
             return GatewayDetails(

@@ -55,7 +55,8 @@ class CommandHandler:
             RemoteProtocolError: The request cannot be verified.
         """
         request, header, sender = self._open(operator, message)
-        key, expires = header.fields.message_id, header.fields.expires_at
+        key = header.fields.message_id
+        expires = header.fields.expires_at
         await self.execute(
             SignedCall(
                 context=self.context, operator=operator, request=request, key=key, keep_until=expires, sender=sender
@@ -130,7 +131,8 @@ class CommandHandler:
             raise
 
     async def _change(self, call: Call, command: Change[Any]) -> None:
-        request, apply = call.request, await self.dispatcher.prepare(command, call.operator)
+        request = call.request
+        apply = await self.dispatcher.prepare(command, call.operator)
         revoked_before = self.context.verifier.revocations
         with self.context.outbox.transaction():
             response = self._success(call, apply())
@@ -161,7 +163,8 @@ class CommandHandler:
         self.shared.write_audit(AuditEntry(who=call.operator, what=request.command, about=about, rejected=rejected))
 
     def _success(self, call: Call, reply: Reply) -> bytes:
-        response, profile = call.encode(reply), self.context.config.broker.profile
+        response = call.encode(reply)
+        profile = self.context.config.broker.profile
         if len(response) > (largest := QUOTAS[profile].message):
             detail = f"the response has {len(response)} bytes, but profile {profile} allows {largest}"
             return call.encode(CommandError(RejectReason.TOO_LARGE.value, f"{detail}. Request fewer rows."))

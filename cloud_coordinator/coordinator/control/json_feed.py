@@ -20,7 +20,9 @@ class JsonFeed:
     """Publishes what has changed. Rounds and releases from before its creation cause no events."""
 
     def __init__(self, context: Context, status: StatusReporter, releases: ReleaseCommands) -> None:
-        self._context, self._status, self._releases = context, status, releases
+        self._context = context
+        self._status = status
+        self._releases = releases
         self._task = context.task or DEFAULT
         self._retained = b""
         self._round = max((each.number for each in status.archive.history), default=0)
@@ -60,12 +62,14 @@ class JsonFeed:
     def _new_releases(self) -> list[ReleaseRow]:
         if (log := self._releases.registry.releases) is self._release_log:
             return []
-        rows, before = without_counts(self._releases.rows()).releases, self._release_states
+        rows = without_counts(self._releases.rows()).releases
+        before = self._release_states
         self._release_log, self._release_states = log, set(map(_state, rows))
         return [row for row in reversed(rows) if _state(row) not in before]
 
     def _new_warnings(self, status: RoundStatus) -> list[str]:
-        before, self._warnings = self._warnings, (*status.warnings, *status.trust.warnings, *status.policy_gaps)
+        before = self._warnings
+        self._warnings = (*status.warnings, *status.trust.warnings, *status.policy_gaps)
         return [each for each in self._warnings if each not in before]
 
     def _send(self, what: JsonTopic, payload: bytes) -> None:

@@ -89,7 +89,8 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> Revocat
         raise CommandError(
             "not_the_authoritys", f"the revocation list is invalid ({error}). Sign it with `fleetfed revoke`."
         ) from error
-    current, version = verifier.revocations, verifier.stored_list_version
+    current = verifier.revocations
+    version = verifier.stored_list_version
     differs = verifier.has_list and {*revocations.serials, *revocations.devices} != {*current.serials, *current.devices}
     # A list that cannot be read may differ too.
     if revocations.version < version or (revocations.version == version and (differs or verifier.list_problem)):

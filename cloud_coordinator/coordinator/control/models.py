@@ -111,7 +111,9 @@ class ModelCommands:
     async def roll_back(self, command: commands.RollBackModel) -> Callable[[], PublishedVersion]:
         """Publish an earlier version again as the next one."""
         check_no_round(self.machine, "model rollback")
-        source, latest, now = find_version(self.store, command.version), self.versions.recent[0], self.clock()
+        source = find_version(self.store, command.version)
+        latest = self.versions.recent[0]
+        now = self.clock()
         if (source.sha256, source.card) == (latest.sha256, latest.card):
             raise CommandError(
                 "same_model", f"the latest version ({latest.version}) is already identical to version {source.version}"

@@ -42,7 +42,8 @@ class QuarantineCommands:
 
     def add(self, command: QuarantineDevice, operator: str) -> Callable[[], Quarantined]:
         """Quarantine a device from the next plan on, even one that has not connected yet."""
-        device, reason = command.id, command.reason
+        device = command.id
+        reason = command.reason
         if device in self.quarantine.devices:
             raise CommandError("already_quarantined", f"{device} is already quarantined")
         self._check_new(device)
@@ -75,7 +76,8 @@ class QuarantineCommands:
 
     def withdraw(self, command: WithdrawDevice, operator: str) -> Callable[[], Withdrawals]:
         """Delete a device's records in all tasks. A quarantine excludes it, because the coordinator cannot revoke."""
-        device, entry = command.id, self.quarantine.devices.get(command.id)
+        device = command.id
+        entry = self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
         again = self.is_withdrawn(device)

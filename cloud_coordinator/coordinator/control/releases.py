@@ -88,7 +88,8 @@ class ReleaseCommands:
 
     def _other_model(self) -> list[str]:
         """Return warnings if the fleet trains a different model than applications use."""
-        log, latest = self.registry.releases, self.versions.latest
+        log = self.registry.releases
+        latest = self.versions.latest
         if latest is None or log.continues_release(latest):
             return []
         warning = (
@@ -131,7 +132,8 @@ class ReleaseCommands:
             sites=(command.site,) if command.site else (),
             rollback=version.version if version.origin is Origin.ROLLBACK else 0,
         )
-        score, reason = Score.of(version.metrics), "released by an operator"
+        score = Score.of(version.metrics)
+        reason = "released by an operator"
         return lambda: self._apply(self.registry.releases.add(release, score, now=self.clock(), reason=reason))
 
     def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:

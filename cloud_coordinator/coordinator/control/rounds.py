@@ -173,7 +173,8 @@ class RoundCommands:
 
     def page(self, command: commands.ListRounds) -> RoundPage:
         """Return finished rounds, latest first."""
-        below, open_round = command.below or None, self.machine.round
+        below = command.below or None
+        open_round = self.machine.round
         if open_round is not None:
             below = min(below or open_round.number, open_round.number)
         records = self.store.rounds(limit=min(command.limit, report.MAX_ROWS), below=below)
@@ -181,7 +182,8 @@ class RoundCommands:
 
     def contributors(self, command: commands.ListContributors) -> ContributorPage:
         """Return the devices whose updates count in a round."""
-        number, record = command.round, self.store.round(command.round)
+        number = command.round
+        record = self.store.round(command.round)
         if record is None or not record.plan or not record.version:
             raise CommandError(
                 "no_such_round", f"round {number} produced no version, or is no longer kept (see storage.keep_rounds)"

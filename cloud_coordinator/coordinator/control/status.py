@@ -45,7 +45,10 @@ class StatusReporter:
 
     def full(self) -> RoundStatus:
         """Return the reply to ``round.status``."""
-        status, ready, run, now = self.publisher.current(), self.fleet.summary(), self.machine.run, self.clock()
+        status = self.publisher.current()
+        ready = self.fleet.summary()
+        run = self.machine.run
+        now = self.clock()
         return RoundStatus(
             **vars(self._summary(status)),
             accepted=status.accepted,

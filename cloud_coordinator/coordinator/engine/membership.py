@@ -53,7 +53,8 @@ class Membership:
 
     def apply_revocations(self) -> None:
         """Remove the members that the verifier's list has revoked since the last call."""
-        before, after = self._revoked, frozenset(self.shared.verifier.revocations.serials)
+        before = self._revoked
+        after = frozenset(self.shared.verifier.revocations.serials)
         self._revoked = after
         if after - before:
             self.executor.handle(events.CertificatesRevoked(len(after - before)))

@@ -308,7 +308,8 @@ class CoordinatorReceiver:
 
     def _open_plan(self, header: SignedHeader) -> RoundUpdates:
         """Return the plan of the open round, and reject a message of any other round."""
-        current, round_ = self.active.updates, self.machine.round
+        current = self.active.updates
+        round_ = self.machine.round
         number = self.machine.last_round
         if current is None or round_ is None or header.fields.round < number:
             raise RemoteProtocolError(
@@ -321,8 +322,10 @@ class CoordinatorReceiver:
         return current
 
     async def _propose(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
-        current, message = self._open_plan(header), _named(gateway, header)
-        verifier, now = self.context.verifier, self.context.clock()
+        current = self._open_plan(header)
+        message = _named(gateway, header)
+        verifier = self.context.verifier
+        now = self.context.clock()
         proposal = await current.on_proposal(message, header, body, verifier=verifier, now=now)
         # A device counts in the first proposal that names it, so a copied header would take it from its own gateway.
         foreign = self.fleet.sites_of_others(gateway)

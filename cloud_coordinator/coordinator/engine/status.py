@@ -79,7 +79,8 @@ class StatusPublisher:
 
     def current(self) -> Status:
         """Return the current status, as it is published."""
-        machine, number = self.machine, self.machine.last_round
+        machine = self.machine
+        number = self.machine.last_round
         self.fleet.update_progress(number)
         progress = self.fleet.progress
         self.counters.count_rounds(self.history)
@@ -158,7 +159,9 @@ def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
         return ""
     if not machine.fleet.gateways:
         return "a gateway: none is ready"
-    ready, needed, settings = machine.fleet.devices, machine.needed, machine.run.config
+    ready = machine.fleet.devices
+    needed = machine.needed
+    settings = machine.run.config
     if ready >= needed:
         return ""
     wanted = settings.start_when

@@ -29,11 +29,13 @@ class DeviceRequirement:
         self._most = max(self._most, known)
         away = max(0, self._most - present)
         if away <= self._excused:
-            self._excused, self._since = away, None
+            self._excused = away
+            self._since = None
         elif self._since is None or now < self._since:
             self._since = now
         elif now >= self._since + RECONNECT:
-            self._excused, self._since = away, None
+            self._excused = away
+            self._since = None
 
     def needed(self, wanted: int, *, revoked: int = 0) -> int:
         """Return how many devices must be ready or asleep.
@@ -47,7 +49,8 @@ class DeviceRequirement:
         """
         # Revoked devices disappear from the known ones as well, and must not be subtracted twice.
         forgotten = min(revoked, self._most - self._known)
-        known, excused = self._most - forgotten, max(0, self._excused - forgotten)
+        known = self._most - forgotten
+        excused = max(0, self._excused - forgotten)
         left = max(wanted - revoked, min(wanted, known))
         return max(1, left - excused, min(left, known - excused))
 

@@ -199,7 +199,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
         With the devices that may return, they must be enough for a version.
         """
-        config, fleet = self.run.config, self.fleet
+        config = self.run.config
+        fleet = self.fleet
         wanted = 1 if self.run.measurement else self._requirement.needed(config.start_when, revoked=self.run.revoked)
         return max(wanted, max(config.minimum_contributors.values()) - fleet.resting - fleet.lost)
 
@@ -267,7 +268,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             case ResumeRequested():
                 return self._resume_run(now)
             case MeasurementRequested():
-                self.run, self.measurement_requested = replace(self.run, measurement=event), now
+                self.run = replace(self.run, measurement=event)
+                self.measurement_requested = now
                 self.measurement_rejected = ""
                 return [StoreRun(), *self._stay_or_idle(now)]
             case AbortRequested(reason) if self.run.measurement and (self.round is None or not self.round.trains):
@@ -365,19 +367,22 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _adjust_for_clock_change(self, now: int) -> None:
         """Keep the remaining wait instead of the absolute time if the clock was set back."""
         if now < self._waiting_since:
-            self._not_before, self._waiting_since = now + self._not_before - self._waiting_since, now
+            self._not_before = now + self._not_before - self._waiting_since
+            self._waiting_since = now
 
     def _retry_soon(self, now: int) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
         self._failures = self._timeouts = 0
-        self._not_before, self._waiting_since = min(self._not_before, now + _SETTLE), now
+        self._not_before = min(self._not_before, now + _SETTLE)
+        self._waiting_since = now
 
     def _schedule_next(self, now: int, seconds: float) -> list[Instruction]:
         """Schedule the next round after a pause, or after a growing delay if the last ones failed."""
         wait = round(seconds * 1000)
         if self._failures:
             wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _MAX_RETRY))
-        self._not_before, self._waiting_since = now + wait, now
+        self._not_before = now + wait
+        self._waiting_since = now
         return self._idle(now)
 
     def _check_clock(self, now: int) -> list[Instruction]:
@@ -402,7 +407,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._adjust_for_clock_change(now)
         if not event.gateways <= self._seen_gateways:
             self._seen_gateways |= event.gateways
-            self._not_before, self._waiting_since = max(self._not_before, now + _SETTLE), now
+            self._not_before = max(self._not_before, now + _SETTLE)
+            self._waiting_since = now
         if self.state is State.COLLECTING and self.round is not None:
             self.round.awaited -= event.stopped - self.round.exchanges.keys()
             return self._close_if_complete(now)
@@ -468,7 +474,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if not self._is_finished:
             return []
         self.run = replace(self.run, first_round=self.last_round + 1, best=Best(), repeats_at=0)
-        self.made, self._score = 0, None
+        self.made = 0
+        self._score = None
         return [StoreRun()]
 
     def _end_measurement(self, now: int) -> list[Instruction]:
@@ -501,7 +508,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._failures += 1
         # A persistent problem makes every further attempt fail too, so an operator has to investigate.
         desired_state = self.run.desired_state if event.passing else DesiredState.PAUSE
-        before, self.run = self.run, replace(self.run, desired_state=desired_state, problem=event.reason)
+        before = self.run
+        self.run = replace(self.run, desired_state=desired_state, problem=event.reason)
         stored = [StoreRun()] if self.run != before else []
         return [*stored, *self._schedule_next(now, 0)]
 
@@ -556,7 +564,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return [StartStep(round_.number), PublishStatus()]
         if not round_.exchanges:
             return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
-        have, need = round_.revealed, round_.minimum
+        have = round_.revealed
+        need = round_.minimum
         return self._abort(f"{RejectReason.BELOW_MINIMUM}: only {have} of {need} required contributors", now)
 
     def _count_version(self, event: StepStored, now: int) -> list[Instruction]:
@@ -583,7 +592,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             request = MeasurementRequested(
                 fraction=config.selection.fraction, labels=config.selection.labels, watch=watch
             )
-            self.run, self.measurement_requested = replace(self.run, measurement=request), now
+            self.run = replace(self.run, measurement=request)
+            self.measurement_requested = now
 
     def _record_attendance(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""
@@ -600,7 +610,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if not self.round.trains:
             return [StoreAbort(number, reason), PublishEnd(), *self._end_measurement(now)]
         self._failures += 1
-        config, pause = self.run.config, 0.0
+        config = self.run.config
+        pause = 0.0
         if self.round.exchanges and now - self.round.opened >= 1000 * config.deadline:
             # Devices may have trained in vain, so the pause grows with the length of the rounds.
             pause = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _MAX_PAUSE / 1000)

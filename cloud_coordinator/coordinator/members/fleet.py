@@ -317,7 +317,8 @@ class KnownFleet:
 
     def present_elsewhere(self, gateway: str, devices: Collection[str]) -> set[str]:
         """Return those of ``devices`` that are ready or asleep below another connected direct gateway."""
-        wanted, found = set(devices), set[str]()
+        wanted = set(devices)
+        found = set[str]()
         for name, listed in self.lists.items():
             if wanted and name != gateway and self.state(name) is MemberState.READY:
                 found.update(each.id for each in listed.devices if each.id in wanted and each.state in _PRESENT)

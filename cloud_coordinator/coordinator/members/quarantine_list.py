@@ -21,7 +21,8 @@ class _Document:
     """A stored part of the quarantine."""
 
     def __init__(self, store: CoordinatorStore, name: str) -> None:
-        self._store, self._name = store, name
+        self._store = store
+        self._name = name
         self.value = store.decoded_document(name, Quarantine, what="quarantine list") or Quarantine()
 
     def put(self, value: Quarantine) -> None:
@@ -50,7 +51,8 @@ class FleetQuarantine:
     def change(self, devices: dict[str, QuarantinedDevice]) -> None:
         """Store the quarantined devices. A device that leaves quarantine loses its strikes in all tasks."""
         for device in sorted(devices.keys() - self.devices.keys()):
-            number, about = devices[device].round, {"device": device}
+            number = devices[device].round
+            about = {"device": device}
             _log.warning("round %d: %s is quarantined. See `fleetfed fleet quarantine`.", number, device, extra=about)
         for device in self.devices.keys() - devices.keys():
             for strikes in self._strikes:
@@ -62,7 +64,8 @@ class QuarantineList:
     """The durable `Quarantine` of one task. Its strikes are part of the task's open transaction."""
 
     def __init__(self, fleet: FleetQuarantine, strikes: _Document) -> None:
-        self._fleet, self._strikes = fleet, strikes
+        self._fleet = fleet
+        self._strikes = strikes
 
     @property
     def current(self) -> Quarantine:

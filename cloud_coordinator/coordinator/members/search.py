@@ -146,9 +146,11 @@ class Search:
     def _leave_out_others(self, members: Collection[str], roster: Roster) -> Search:
         # Devices that were left out remain candidates, because there may be several faulty ones.
         units = roster.units({*members, *(each for each in self.left_out(roster) if each in roster.devices)})
-        sweep, tried = self.sweep, set(self.tried)
+        sweep = self.sweep
+        tried = set(self.tried)
         if not roster.spare(unit for unit in units if unit[0] not in tried):
-            sweep, tried = sweep + 1, set()
+            sweep = sweep + 1
+            tried = set()
 
         def turn(unit: Unit) -> tuple[bool, bytes, Unit]:
             return unit[0] in tried, digest(f"{sweep} {unit[0]}".encode()) if sweep else b"", unit

@@ -81,7 +81,8 @@ class RoundUpdates(ABC):
         Raises:
             RemoteProtocolError: It is rejected, and nothing has changed.
         """
-        signed, before = header.encode() + body, verifier.snapshot()
+        signed = header.encode() + body
+        before = verifier.snapshot()
         task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=before, now=now)
         found = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS)
         # Operators were answered meanwhile, and what they revoked must not be committed.

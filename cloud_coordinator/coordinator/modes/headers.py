@@ -103,7 +103,9 @@ def verify_proposal(
     proposal = decode_message(Proposal, signed)[0]
     if proposal.plan != current.hash:
         raise RemoteProtocolError(RejectReason.WRONG_PLAN)
-    members, excluded, sites = [], {}, {}
+    members = []
+    excluded = {}
+    sites = {}
     keys: dict[bytes, bytes] = {}
     for raw in proposal.headers:
         try:

@@ -118,7 +118,8 @@ class MaskedUpdates(RoundUpdates):
 
     async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
         """Unmask and check the sum of a reveal. An invalid sum makes the event a failed one."""
-        gateway, number = event.message.gateway, self.plan.round
+        gateway = event.message.gateway
+        number = self.plan.round
         record = self._store.exchange(number, gateway)
         assert record is not None
         if record.reveal_header is not None:
@@ -157,7 +158,8 @@ class MaskedUpdates(RoundUpdates):
 
     async def _unmask(self, words: bytes, record: ExchangeRecord) -> PartialSum:
         """Subtract the masks of exactly the committed members."""
-        masked, n_words = decode_masked(words, self.ring, count=len(record.members)), self.ring.layout.n_words
+        masked = decode_masked(words, self.ring, count=len(record.members))
+        n_words = self.ring.layout.n_words
         self._open_secret()
         keys = [self._keys[record.gateway][member.header] for member in record.members]
         masks = await self.workers.run(partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASK_SECONDS)
@@ -186,7 +188,8 @@ class MaskedUpdates(RoundUpdates):
 
     def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
         """Open the seeds of the committed updates, keep the keys of their masks, and return their hashes."""
-        rules, members = self.header_rules(), {member.header for member in exchange.members}
+        rules = self.header_rules()
+        members = {member.header for member in exchange.members}
         headers = map(parse_header, own_message(exchange.proposal, Proposal)[0].headers)
         opened = {header.hash: rules.open_seed(header) for header in headers if header.hash in members}
         if exchange.reveal_header is None:

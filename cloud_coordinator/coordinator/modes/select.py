@@ -58,7 +58,9 @@ class Modes:
 
     def updates(self, plan: Plan, plan_hash: Digest, secret: SealSecret | None) -> RoundUpdates:
         """Return the handler of a signed plan's updates."""
-        ring, workers, store = self._ring(plan), Workers(self.context.config.workers), self.context.store
+        ring = self._ring(plan)
+        workers = Workers(self.context.config.workers)
+        store = self.context.store
         if plan.secure is None:
             return PlainUpdates(plan, plan_hash, ring, secret, workers=workers)
         return MaskedUpdates(plan, plan_hash, ring, secret, workers=workers, store=store, counters=self.counters)

@@ -42,7 +42,9 @@ class CostObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Store the round's costs, and the gains of the last two versions."""
-        record, store, sizes = result.record, self.context.store, not result.updates.hides_sizes
+        record = result.record
+        store = self.context.store
+        sizes = not result.updates.hides_sizes
         used = round_costs(
             result.exchanges, processor=self._processor.take(), counted=record.participants > 0, sizes=sizes
         )

@@ -64,11 +64,13 @@ class DriftObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Compare the round's data profile with that of the active release."""
-        config, reports = result.config.drift, result.reports
+        config = result.config.drift
+        reports = result.reports
         profile = None if reports is None else reports.agreed.profile
         if config is None or reports is None or profile is None or profile.devices < result.plan.fewest_per_site:
             return Findings()
-        confirmed, raised = Report.PROFILE not in reports.agreed.unconfirmed, False
+        confirmed = Report.PROFILE not in reports.agreed.unconfirmed
+        raised = False
         after = self._current(self._stored if confirmed else self._doubted).observe(
             DataProfile.of(profile, version=result.record.version, population=self.machine.fleet.known),
             reports.metrics.card,
@@ -91,7 +93,8 @@ class DriftObserver(Observer):
 
     def _store(self, after: DriftLog) -> bool:
         """Store the drift log, and return whether it raises a new alarm."""
-        before, self._stored = self.log, after
+        before = self.log
+        self._stored = after
         self.context.store.put_document(DRIFT, codec.encode(after))
         if raised := after.alarm and not before.alarm:
             _log.warning("round %d: %s", self.machine.last_round, after.warning)
@@ -106,7 +109,8 @@ class DriftObserver(Observer):
 
     def next_deadline(self) -> int | None:
         """Return when a finished run is evaluated, at its end and after each interval, or None."""
-        machine, history = self.machine, self.history
+        machine = self.machine
+        history = self.history
         config = machine.run.config.drift
         if machine.state is not State.FINISHED or config is None or not config.interval or not history:
             return None

@@ -46,7 +46,9 @@ class InvalidSumObserver(Observer):
     """Leaves devices out of later rounds until a gateway's sums are valid again."""
 
     def __init__(self, *, context: Context, fleet: KnownFleet, quarantine: QuarantineList) -> None:
-        self._store, self._fleet, self._quarantine = context.store, fleet, quarantine
+        self._store = context.store
+        self._fleet = fleet
+        self._quarantine = quarantine
         self._clock = context.clock
         stored = self._store.decoded_document(_SEARCHES, Searches, what="search for faulty devices")
         self._searches = (stored or Searches()).gateways
@@ -79,7 +81,8 @@ class InvalidSumObserver(Observer):
         after = {gateway: search for gateway, search in advanced.items() if search is not None}
         self._wrapped = {each.gateway for each in result.exchanges if each.failed == RejectReason.WRAPPED}
         if after != self._searches:
-            known, self._searches = set(self.warnings()), after
+            known = set(self.warnings())
+            self._searches = after
             self._store.put_document(_SEARCHES, codec.encode(Searches(gateways=after)))
             for warning in sorted(set(self.warnings()) - known):
                 _log.warning("round %d: %s", result.record.number, warning)
@@ -129,7 +132,8 @@ class InvalidSumObserver(Observer):
         return _after_valid_sum(search, members, self._roster(exchange.gateway, config))
 
     def _advance_fleet(self, result: ClosedRound) -> Search | None:
-        search, config = self._searches.get(_FLEET), result.config
+        search = self._searches.get(_FLEET)
+        config = result.config
         if not result.record.trains:
             return search
         if not config.allows_search:
@@ -147,7 +151,8 @@ class InvalidSumObserver(Observer):
     def _roster(self, gateway: str, config: RoundConfig) -> Roster:
         devices: dict[str, tuple[str, str]] = {}
         for name in self._fleet.lists if gateway == _FLEET else (gateway,):
-            listed, away = self._fleet.lists.get(name), self._fleet.absent(name).union(self._quarantine.devices)
+            listed = self._fleet.lists.get(name)
+            away = self._fleet.absent(name).union(self._quarantine.devices)
             devices |= {
                 # A device whose owner is not known yet may have a distinct owner.
                 each.id: (each.site, self._fleet.owners.get(each.id, each.id))

@@ -34,7 +34,8 @@ class MetricsObserver(Observer):
         """Replace the stored report. A gateway's sum covers all sites below it."""
         if (reports := result.reports) is None:
             return Findings()
-        store, version = self.context.store, reports.base.version
+        store = self.context.store
+        version = reports.base.version
         if result.made is not None:
             validation = result.made.validation
         else:

@@ -43,7 +43,8 @@ class OutlyingSumObserver(Observer):
 
 def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
     """Yield each warning with the gateway that it is about, which is empty for the whole fleet."""
-    norms, is_robust = result.sum.relative_norms(), result.sum.robust_mean() is not None
+    norms = result.sum.relative_norms()
+    is_robust = result.sum.robust_mean() is not None
     if result.config.aggregation.robust is not Robust.NONE and not is_robust:
         yield "", f"`robust` needs the sums of {MIN_INPUTS} direct gateways to resist a false one, but had {len(norms)}"
     for each in result.exchanges:

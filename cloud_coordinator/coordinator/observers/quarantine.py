@@ -33,7 +33,9 @@ class QuarantineObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the round's strikes."""
-        number, now, limit = result.record.number, result.record.closed, result.config.quarantine_strikes
+        number = result.record.number
+        now = result.record.closed
+        limit = result.config.quarantine_strikes
         bad = [device for each in result.exchanges for device in self._bad_seals(each)]
         after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, limit=limit)
         outliers = self._own_devices(result.updates.outliers(result.exchanges))

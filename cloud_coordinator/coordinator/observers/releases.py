@@ -68,8 +68,10 @@ class ReleaseObserver(Observer):
         An evaluation round compares the latest version with the active release instead, unless that version is the new
         release.
         """
-        base, log = self.registry.versions.recent[0], self.registry.releases
-        pair, used = [(each.version, each.sha256, each.card) for each in log.to_compare], log.last(ReleaseStage.ACTIVE)
+        base = self.registry.versions.recent[0]
+        log = self.registry.releases
+        pair = [(each.version, each.sha256, each.card) for each in log.to_compare]
+        used = log.last(ReleaseStage.ACTIVE)
         if not trains and used is not None and (not pair or log.is_due(base.version, 1)):
             release = used.release
             pair = [(base.version, base.sha256, base.card_ref), (release.version, release.sha256, release.card)]
@@ -96,7 +98,9 @@ class ReleaseObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Judge the release that the devices compared, and add the prepared one."""
-        plan, reports, now = result.plan, result.reports, self.context.clock()
+        plan = result.plan
+        reports = result.reports
+        now = self.context.clock()
         if reports is None:
             return Findings()
         log = self._judged(plan, reports)
@@ -113,12 +117,14 @@ class ReleaseObserver(Observer):
 
     def _candidate(self, config: RoundConfig, reports: Reports, made: VersionRecord) -> VersionRecord | None:
         """Return the version to release after a training round, or None."""
-        base, monitor = reports.base, reports.metrics.monitor
+        base = reports.base
+        monitor = reports.metrics.monitor
         score = Score.of(made.metrics | reports.measured, monitor)
         last = (score is not None and score.reaches(config.target)) or self.machine.made + 1 == config.rounds
         best = self.machine.run.best.after(score, made.version)
         if best.is_final(config.early_stopping):
-            last, kept = True, self.context.store.version(best.version)
+            last = True
+            kept = self.context.store.version(best.version)
             if kept is not None and kept.file is not None:
                 base = made = kept
         log = self.registry.baselines_for(base, monitor)
@@ -131,7 +137,9 @@ class ReleaseObserver(Observer):
 
         No training round measures the last version of a run, and after drift a validation set has the old data.
         """
-        comparison, asked, latest = _comparison(plan, reports), self.machine.run.measurement, reports.base.version
+        comparison = _comparison(plan, reports)
+        asked = self.machine.run.measurement
+        latest = reports.base.version
         if comparison is None or asked is None or not asked.watch or not self.registry.releases.is_due(latest, 1):
             return False
         of_latest = _compared(plan)[0] == latest and Report.COMPARISON not in reports.agreed.unconfirmed
@@ -139,11 +147,14 @@ class ReleaseObserver(Observer):
 
     def _judged(self, plan: Plan, reports: Reports) -> ReleaseLog:
         """Return the releases after a round that may have compared the latest one."""
-        log, compared, metric = self.registry.releases, _compared(plan), reports.metrics.card.metric
+        log = self.registry.releases
+        compared = _compared(plan)
+        metric = reports.metrics.card.metric
         # An operator may have changed the releases during the round.
         if not compared or compared != [each.version for each in log.to_compare] or not reports.of_fleet:
             return log
-        tolerance, comparison = self._config.tolerance, _comparison(plan, reports)
+        tolerance = self._config.tolerance
+        comparison = _comparison(plan, reports)
         if comparison is not None and Report.COMPARISON in reports.agreed.unconfirmed:
             if sure_gain(comparison, metric) < -tolerance:
                 what = f"release {compared[0]} is worse on devices than release {compared[1]}, but was not rolled back"
@@ -163,7 +174,8 @@ class ReleaseObserver(Observer):
     def _not_rolled_back(self) -> str:
         """Return a warning if the active release is worse on devices, but the previous one must not be used again."""
         log = self.registry.releases
-        active, previous = log.last(ReleaseStage.ACTIVE), log.last(ReleaseStage.REPLACED)
+        active = log.last(ReleaseStage.ACTIVE)
+        previous = log.last(ReleaseStage.REPLACED)
         if active is None or previous is None or not self._is_worse_on_devices(active):
             return ""
         if log.decided not in self._obstacles:
@@ -189,12 +201,14 @@ class ReleaseObserver(Observer):
 
     def _blocked(self) -> list[str]:
         """Return a warning if the model has collapsed, or if scores have blocked releases for several rounds."""
-        registry, recent = self.registry, self.registry.versions.recent
+        registry = self.registry
+        recent = self.registry.versions.recent
         monitor = self.machine.run.config.monitor
         scores = [(each.version, score) for each in recent if (score := Score.of(each.metrics, monitor))]
         if not scores:
             return []
-        number, promote = scores[0][0], registry.promote_command(scores[0][0])
+        number = scores[0][0]
+        promote = registry.promote_command(scores[0][0])
         scored = next(each for each in recent if each.version == number)
         # A new model may still be guessing, and a version that is not due yet may recover.
         is_due = registry.releases.is_due(number, 1 if self.machine.state is State.FINISHED else self._config.every)
@@ -216,7 +230,8 @@ class ReleaseObserver(Observer):
 
     def next_deadline(self) -> int | None:
         """Return when the trial period of the latest release ends."""
-        at, present = due(self.registry.releases, self._config), self.machine.fleet
+        at = due(self.registry.releases, self._config)
+        present = self.machine.fleet
         # After a start, and while no gateway is connected or asleep, nobody has reported yet.
         if at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
             return None

@@ -158,12 +158,14 @@ class PrivacyBudget:
             dimension: The number of model parameters, or 0 if there is no model.
         """
         if plan is not None and plan.privacy is not None:
-            privacy, dimension = plan.privacy, plan.train.noised_coordinates
+            privacy = plan.privacy
+            dimension = plan.train.noised_coordinates
         elif config is not None and dimension:
             privacy = self._privacy_of(config, dimension)
         else:
             return None
-        account, segment = self._required_account(), Segment.of(privacy, dimension, signer=self._signer)
+        account = self._required_account()
+        segment = Segment.of(privacy, dimension, signer=self._signer)
         for number in rounds:
             account = account.after(segment, number)
         self._save(account)

@@ -52,7 +52,8 @@ def add_coordinator_noise(total: PartialSum, privacy: Privacy, key: bytes) -> Us
     Raises:
         RemoteProtocolError: The sum is impossible.
     """
-    meta, values = check_partial(total), total.values()
+    meta = check_partial(total)
+    values = total.values()
     if sigma := coordinator_sigma(privacy):
         values = values + mechanism.gaussian(values.size, sigma, mechanism.key_for(key, values.data.cast("B")))
     return UsableSum(values=values, meta=meta)

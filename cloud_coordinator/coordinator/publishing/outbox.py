@@ -85,6 +85,7 @@ class Outbox:
         """Hand packets over to the transport unless a transaction is open."""
         if self.store.in_transaction:
             return
-        packets, self._outgoing = self._outgoing, []
+        packets = self._outgoing
+        self._outgoing = []
         for packet in packets:
             self.transport(packet)

@@ -101,7 +101,8 @@ class Publisher:
     def store_manifest(self, message: bytes) -> None:
         """Store a signed manifest as the current one, and record its objects as published."""
         with self._store.transaction():
-            before, self._current = self._current, _Signed(message, _manifest(message))
+            before = self._current
+            self._current = _Signed(message, _manifest(message))
             self._store.put_document(MANIFEST, message)
             # Another manifest of the same version may name other releases; the version before stays available.
             if before is not None and before.manifest.version != self._current.manifest.version:

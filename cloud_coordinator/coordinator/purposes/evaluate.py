@@ -39,7 +39,8 @@ class EvaluationRounds(PurposeHandler):
         """Read the metrics from the sum."""
         # Each partial sum was checked, and the bounds of the words are additive.
         reports = self.latest.reports(closed, closed.sum.total().meta())
-        version, meta = reports.base.version, reports.agreed
+        version = reports.base.version
+        meta = reports.agreed
         row = reports.metrics.row(reports.measured) | {"evaluates": version, "holdout_examples": meta.holdout_examples}
 
         def store() -> events.MeasurementStored:

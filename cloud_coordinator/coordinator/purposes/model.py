@@ -69,7 +69,8 @@ class LatestModel:
 
     def reports(self, closed: ClosedRound, pooled: MetaSum) -> Reports:
         """Return the measurements in a round's summed reports."""
-        votes, metrics = closed.updates.votes(closed.sum), RunMetrics(closed.config, self.card)
+        votes = closed.updates.votes(closed.sum)
+        metrics = RunMetrics(closed.config, self.card)
         agreed = consensus(pooled, votes or (), minimum=closed.config.aggregation.minimum_sums)
         measured = metrics.of_devices(agreed, votes)
         return Reports(

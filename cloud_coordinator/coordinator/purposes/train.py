@@ -52,7 +52,8 @@ class TrainingRounds(PurposeHandler):
 
     def purpose(self, config: RoundConfig, request: events.MeasurementRequested | None) -> TrainPurpose:
         """Ask the devices to train the latest version."""
-        latest, history = self.latest, self.latest.history
+        latest = self.latest
+        history = self.latest.history
         return training_purpose(
             latest.under_policy(config),
             base=latest.version,
@@ -66,7 +67,8 @@ class TrainingRounds(PurposeHandler):
 
     def _largest_sum(self, number: int, config: RoundConfig) -> int:
         """Return the size that a sum can reach, judging by a round's largest sum and by the tiers of the fleet."""
-        fleet, selection = self.machine.fleet, config.selection
+        fleet = self.machine.fleet
+        selection = config.selection
         selected = selection.fraction * fleet.possible
         if selected >= selection.cohort_cap:
             return 0
@@ -92,7 +94,9 @@ class TrainingRounds(PurposeHandler):
 
     async def finish(self, closed: ClosedRound) -> Finish:
         """Make the round's version in a thread, evaluate it, and check it for divergence."""
-        clock, registry, number = self.context.clock, self.latest.registry, closed.record.number
+        clock = self.context.clock
+        registry = self.latest.registry
+        number = closed.record.number
         began = clock()
         try:
             made = await asyncio.to_thread(
@@ -121,7 +125,8 @@ class TrainingRounds(PurposeHandler):
         return Finish(result, store)
 
     def _committed(self, closed: ClosedRound, made: RoundVersion, reports: Reports, *, began: int) -> ClosedRound:
-        now, record = self.context.clock(), closed.record
+        now = self.context.clock()
+        record = closed.record
         metrics = made.record.metrics | record.privacy_cost
         version = replace(made.record, round=record.number, plan_hash=record.plan_hash, created=now, metrics=metrics)
         row = reports.metrics.row(metrics | reports.measured, custom=bool(self.context.config.evaluator))
@@ -136,7 +141,8 @@ class TrainingRounds(PurposeHandler):
 
     def _store_version(self, result: ClosedRound) -> events.StepStored:
         assert result.made is not None
-        record, version = result.record, result.made.record
+        record = result.record
+        version = result.made.record
         self.latest.registry.add_version(version)
         if version.version % _COLLECT_EVERY == 0:
             self.context.store.after_commit(self._forget_old_files)

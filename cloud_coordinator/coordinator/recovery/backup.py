@@ -98,7 +98,8 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int, identity: I
     blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent, prefix=f".{file.name}.") as scratch:
-        attempts, partial = _ATTEMPTS, Path(scratch, "backup.tar")
+        attempts = _ATTEMPTS
+        partial = Path(scratch, "backup.tar")
         while True:
             attempts -= 1
             try:
@@ -160,7 +161,8 @@ def _write(
         # A standby's own files may be out of date.
         files = store.files() or _local_files(config.state)
         last = _make_restorable(store, now)
-        latest, names = store.latest_version(), store.references()
+        latest = store.latest_version()
+        names = store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
         optional = set[bytes](store.published())
         if releases := store.decoded_document(RELEASES, ReleaseLog, what="release log"):
@@ -177,7 +179,9 @@ def _write(
 
     def add(name: str, content: bytes) -> None:
         member = tarfile.TarInfo(name)
-        member.size, member.mtime, member.mode = len(content), now // 1000, 0o600
+        member.size = len(content)
+        member.mtime = now // 1000
+        member.mode = 0o600
         archive.addfile(member, io.BytesIO(content))
 
     add(_ABOUT, json.dumps(asdict(about), indent=2).encode())
@@ -234,7 +238,8 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
             database is unchanged.
         StorageError: The state directory or the database cannot be written.
     """
-    identity, state = Identity.load(config.identity, role=Role.COORDINATOR), config.state
+    identity = Identity.load(config.identity, role=Role.COORDINATOR)
+    state = config.state
     with lock_directory(state), tempfile.TemporaryDirectory(dir=state, prefix=".restore.") as scratch:
         check_format(state, replaceable=None)
         unpacked = Path(scratch)
@@ -246,7 +251,8 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
         blobs, replaced = _prepare(config, unpacked, now)
         with closing(CoordinatorStore(config.database_url, blobs)) as store:
             for name in parts:
-                task, source = config.for_task(name), unpacked / "tasks" / name
+                task = config.for_task(name)
+                source = unpacked / "tasks" / name
                 own_blobs, own_replaced = _prepare(task, source, now)
                 with closing(CoordinatorStore(task.database_url, own_blobs)) as own:
                     _load(own, own_blobs, source, own_replaced)

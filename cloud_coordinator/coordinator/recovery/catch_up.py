@@ -159,7 +159,8 @@ class CatchUp:
                 if source != self._source or self._wanted is None:
                     self._limits.check(where, b"", self.context.clock())
                 held = codec.decode(Held, payload, limit=limits.MAX_PACKET)
-                where, payload = parse(held.topic), held.payload
+                where = parse(held.topic)
+                payload = held.payload
             match where:
                 case BroadcastTopic(what=Broadcast.NODE) if source == _BROKER:
                     self._read.set()
@@ -188,7 +189,8 @@ class CatchUp:
             case Broadcast.TRUST if self.shared.trust.catch_up(payload):
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:
-                verifier, now = self.context.verifier, self.context.clock()
+                verifier = self.context.verifier
+                now = self.context.clock()
                 revocations = verifier.open_revocations(payload, now=now)
                 if revocations.version > verifier.stored_list_version:
                     with self.context.outbox.transaction():
@@ -204,7 +206,8 @@ class CatchUp:
                     self.lag.behind = f"the fleet's version {manifest.version}"
                     self.membership.update()
                     await self.adoption.pause()
-                    self._ahead, self._source = (manifest, payload), source
+                    self._ahead = (manifest, payload)
+                    self._source = source
                     self._changed.set()
 
     def _note(self, text: str) -> None:
@@ -222,7 +225,8 @@ class CatchUp:
 
     def _is_ahead(self, manifest: Manifest) -> bool:
         """Return whether members that have this manifest would reject the latest one that is known here."""
-        latest, decided = self.registry.versions.latest, self.registry.releases.decided
+        latest = self.registry.versions.latest
+        decided = self.registry.releases.decided
         if self._ahead is not None:
             fetched = self._ahead[0]
             return (manifest.version, _decided(manifest)) > (fetched.version, _decided(fetched))
@@ -238,7 +242,8 @@ class CatchUp:
         for ref in (ref for ref in refs_of(manifest) if not blobs.has(ref.digest)):
             chunks = []
             for index in range(part_count(ref)):
-                self._wanted, self._chunk = (ref, index), b""
+                self._wanted = (ref, index)
+                self._chunk = b""
                 for attempt in itertools.count():
                     await self._ask(session, ref, index)
                     if self._chunk:
@@ -253,7 +258,8 @@ class CatchUp:
 
     async def _ask(self, session: TaskSession, ref: BlobRef, index: int) -> None:
         """Ask the current source for one chunk; return when it or a newer manifest is here, or after a while."""
-        topic, source = self.context.outbox.topics.blob(ref.digest, index), self._source
+        topic = self.context.outbox.topics.blob(ref.digest, index)
+        source = self._source
         self._changed.clear()
         with contextlib.suppress(SessionLostError, BrokerRejectedError):
             if source == _BROKER:

@@ -62,7 +62,8 @@ def _why_not_resumed(context: Context, record: RoundRecord) -> str:
 
 def _abort(context: Context, record: RoundRecord, reason: str) -> None:
     """End the open round without loading it. Its charge stays in the privacy account."""
-    store, now = context.store, context.clock()
+    store = context.store
+    now = context.clock()
     _log.warning("round %d: aborted: %s", record.number, reason)
     report = record.report | {"expected": 0}
     store.update_round(replace(record, outcome=Outcome.ABORTED, reason=reason, closed=now, report=report))

@@ -69,12 +69,15 @@ class Adoption:
             last: The fleet's last round, which is above the database's.
             signed: The verified plan of that round, or its end, or empty if only the number is known.
         """
-        machine, budget, latest = self.machine, self.privacy, self.registry.versions.latest
+        machine = self.machine
+        budget = self.privacy
+        latest = self.registry.versions.latest
         header = parse_header(signed) if signed else None
         plan = decode_message(Plan, signed)[0] if header and header.fields.kind is MessageKind.PLAN else None
         await budget.prepare(machine.run.config, self.context.config.rounds)
         await self.pause()
-        first, now = machine.last_round + 1, self.context.clock()
+        first = machine.last_round + 1
+        now = self.context.clock()
         if first > last:
             return ""
         reason = f"rounds {first} to {last} ran after the backup, so their records are lost"
@@ -121,8 +124,10 @@ class Adoption:
         Raises:
             ConfigError: The model cannot be evaluated or published.
         """
-        manifest, latest = decode_message(Manifest, signed)[0] if signed else None, self.registry.versions.latest
-        before, now = latest.version if latest else 0, self.context.clock()
+        manifest = decode_message(Manifest, signed)[0] if signed else None
+        latest = self.registry.versions.latest
+        before = latest.version if latest else 0
+        now = self.context.clock()
         record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, before), now)
         releases = self.registry.releases
         if manifest is not None:

@@ -26,7 +26,8 @@ def assemble(manifest: Manifest, blobs: BlobStore) -> SourceModel:
     Raises:
         RemoteProtocolError: An object is missing, or the objects do not make the file that the manifest names.
     """
-    encoded_card, file = blobs.unpack(manifest.card), blobs.unpack(manifest.full)
+    encoded_card = blobs.unpack(manifest.card)
+    file = blobs.unpack(manifest.full)
     card = ModelCard.decode(encoded_card)
     for patch in manifest.patches:
         if patch.base_version >= manifest.full_version:
@@ -44,15 +45,19 @@ def repair(registry: ModelRegistry) -> None:
     Raises:
         CorruptStateError: The latest model, or a release, cannot be rebuilt.
     """
-    store, blobs, versions = registry.context.store, registry.context.blobs, registry.versions
-    corrupt, stored = blobs.discard_corrupt(), store.document(MANIFEST)
+    store = registry.context.store
+    blobs = registry.context.blobs
+    versions = registry.versions
+    corrupt = blobs.discard_corrupt()
+    stored = store.document(MANIFEST)
     if stored is None and versions.recent:
         # `discard_unknown` has deleted a newer version's manifest.
         registry.store_manifest(registry.context.clock())
         stored = store.document(MANIFEST)
     if stored is None:
         return
-    manifest, latest = own_message(stored, Manifest)[0], versions.recent[0]
+    manifest = own_message(stored, Manifest)[0]
+    latest = versions.recent[0]
     if latest.file is None or latest.sha256 != manifest.sha256:
         raise CorruptStateError(f"version {latest.version} does not match its manifest")
     for name in (latest.file, latest.card):
@@ -72,7 +77,9 @@ def repair(registry: ModelRegistry) -> None:
 
 def _publish_whole(registry: ModelRegistry) -> None:
     """Compress the latest version and the releases again. A patch cannot be made again, so the manifest omits it."""
-    store, blobs, versions = registry.context.store, registry.context.blobs, registry.versions
+    store = registry.context.store
+    blobs = registry.context.blobs
+    versions = registry.versions
     for release in registry.releases.named:
         if record := store.version(release.version):
             with suppress(ConfigError):

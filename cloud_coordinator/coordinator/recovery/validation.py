@@ -18,8 +18,11 @@ _log = logging.getLogger(__name__)
 
 def revalidate(registry: ModelRegistry, guard: DivergenceGuard) -> None:
     """Replace the baselines if the latest version no longer gets its stored score. Call this at the start."""
-    versions, blobs, store = registry.versions, registry.context.blobs, registry.context.store
-    evaluator, latest = versions.evaluator, versions.latest
+    versions = registry.versions
+    blobs = registry.context.blobs
+    store = registry.context.store
+    evaluator = versions.evaluator
+    latest = versions.latest
     if evaluator is None or latest is None or latest.file is None:
         return
     try:

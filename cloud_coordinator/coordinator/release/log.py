@@ -364,7 +364,8 @@ class Verdict:
     @classmethod
     def of(cls, release: Release, lists: Iterable[DeviceList]) -> Verdict:
         """Count the devices in the gateways' lists."""
-        devices, reasons = 0, dict[str, int]()
+        devices = 0
+        reasons = dict[str, int]()
         for device in (device for each in lists for device in each.devices):
             # An offline device has not seen the release, so its last report is about another one. A device that is not
             # ready cannot store or check it.
@@ -422,7 +423,8 @@ def sure_gain(comparison: Comparison, metric: Metric) -> float:
 
     This is a sign test with one vote per device, so that no single device decides.
     """
-    gain, votes = -worse_by(comparison.older, comparison.newer, metric), comparison.better - comparison.worse
+    gain = -worse_by(comparison.older, comparison.newer, metric)
+    votes = comparison.better - comparison.worse
     sure = gain * votes > 0 and abs(votes) > _SURE * math.sqrt(comparison.better + comparison.worse)
     return gain if sure else 0.0
 
@@ -497,7 +499,8 @@ def candidate(
     # Rounds may be faster than stages. If each release ended the stage before it, none would ever be active.
     if log.last(ReleaseStage.CANARY) is not None and not last:
         return None
-    score, since = Score.of(chosen.metrics, monitor), chosen.version - 2 * _long_time(config)
+    score = Score.of(chosen.metrics, monitor)
+    since = chosen.version - 2 * _long_time(config)
     if not log.continues_release(chosen):
         return chosen if caught_up or log.is_as_good(score, config.tolerance) else None
     return None if log.is_worse(score, config.tolerance, since=since) else chosen

@@ -98,7 +98,8 @@ class MicroPublisher:
 
     def _publish(self, release: Release | None, file: bytes) -> None:
         """Send the file's chunks and then its header, or clear the header; then clear all other chunks."""
-        header, self._current = b"", ""
+        header = b""
+        self._current = ""
         if release is not None and file:
             signed = self.context.signer.sign_raw(
                 MessageKind.MICRO_RELEASE,

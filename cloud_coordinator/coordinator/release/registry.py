@@ -157,9 +157,11 @@ class ModelRegistry:
 
     def _flaw(self, record: ReleaseRecord, monitor: Metric | None) -> str:
         """Return why an earlier release is useless to applications, or an empty string."""
-        release, blobs = record.release, self.context.blobs
+        release = record.release
+        blobs = self.context.blobs
         card = ModelCard.decode(unwrap(release.card, blobs.get(release.card.digest)))
-        version, metrics = self.context.store.version(release.version), self.metrics_of(release.version)
+        version = self.context.store.version(release.version)
+        metrics = self.metrics_of(release.version)
         is_of_round = version is not None and version.origin is Origin.ROUND
         if not is_of_round and is_untrained(unwrap(release.file, blobs.get(release.file.digest)), card):
             return "is untrained"
@@ -197,7 +199,8 @@ class ModelRegistry:
 
     def _change_of_data(self, record: VersionRecord, measured: Mapping[str, float]) -> float:
         """Return the shift since a version was last scored, or 0 if its scores cannot show one."""
-        before, after = held_out_score(record.metrics, None), held_out_score(measured, None)
+        before = held_out_score(record.metrics, None)
+        after = held_out_score(measured, None)
         if before is None or after is None or before.metric is not after.metric:
             return 0.0
         released = Score.of(self.metrics_of(self.released_version))

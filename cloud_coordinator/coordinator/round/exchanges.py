@@ -27,9 +27,11 @@ class Exchanges:
 
     def commit(self, instruction: events.StoreCommit, now: int) -> events.CommitStored:
         """Sign a commit and store it with its proposal."""
-        current, proposal = self.active.updates, instruction.proposal
+        current = self.active.updates
+        proposal = instruction.proposal
         assert current is not None
-        gateway, number = proposal.message.gateway, current.plan.round
+        gateway = proposal.message.gateway
+        number = current.plan.round
         commit = Commit(
             plan=current.hash,
             gateway=gateway,
@@ -65,7 +67,8 @@ class Exchanges:
     def add_partial_sum(self, reveal: RevealVerified, now: int) -> None:
         """Store the sum of a reveal together with its receipt."""
         assert self.active.updates is not None
-        message, number = reveal.message, self.active.updates.plan.round
+        message = reveal.message
+        number = self.active.updates.plan.round
         failed = RejectReason(reveal.failed) if reveal.failed else None
         if failed is not None:
             self.context.rejected.add(failed)

@@ -55,7 +55,8 @@ class RoundPlanner:
             ConfigError: The settings do not fit the model, or their differential privacy is not achievable.
             PrivacyBudgetError: The privacy budget does not cover the round.
         """
-        verifier, randomness = self.context.verifier, self.context.randomness
+        verifier = self.context.verifier
+        randomness = self.context.randomness
         secret = SealSecret.from_bytes(randomness(KEY_SIZE))
         left_out = frozenset(device for each in self.observers for device in each.left_out(config))
         listed, unlisted = self.fleet.available(1000 * config.deadline, now)
@@ -83,7 +84,9 @@ class RoundPlanner:
         A plan's hash determines which devices it selects, and every signature changes the hash. So all tiers agree on
         the selection without a list of devices, and every device is equally likely to be selected.
         """
-        plan, selects, left_out = draft.plan, self.fleet.selects, draft.left_out
+        plan = draft.plan
+        selects = self.fleet.selects
+        left_out = draft.left_out
         for _ in range(_DRAWS if plan.eligibility.fraction < 1 else 1):
             message = self.context.signer.sign(MessageKind.PLAN, plan, now=now, round=plan.round)
             if selects(plan, message.header.hash, left_out) >= plan.quorum.minimum:

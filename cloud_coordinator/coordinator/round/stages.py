@@ -58,7 +58,8 @@ class Rounds:
 
     def open(self, instruction: events.OpenRound, now: int) -> events.RoundOpened | events.OpenRejected:
         """Sign and store a round's plan, and its secret if it needs one."""
-        config, store = instruction.config, self.context.store
+        config = instruction.config
+        store = self.context.store
         try:
             draft = self.planner.draft(config, instruction.request, number=instruction.number, now=now)
         except RemoteProtocolError as error:
@@ -71,7 +72,8 @@ class Rounds:
         except (ConfigError, PrivacyBudgetError) as error:
             _log.error("cannot open a round: %s", error)
             return events.OpenRejected(reason=str(error))
-        plan, message = draft.plan, self.planner.sign(draft, now)
+        plan = draft.plan
+        message = self.planner.sign(draft, now)
         if message is None:
             return events.OpenRejected(reason=aborts.too_few_selected(plan), passing=True)
         record = RoundRecord(
@@ -98,7 +100,8 @@ class Rounds:
         return events.RoundOpened(round_)
 
     def _forget_old_rounds(self, number: int) -> None:
-        store, config = self.context.store, self.context.config.storage
+        store = self.context.store
+        config = self.context.config.storage
         store.forget_messages(below=number - config.keep_rounds)
         below = number - max(config.keep_history, config.keep_rounds)
         run = store.decoded_document(RUN, events.RunRequest, what="run request")

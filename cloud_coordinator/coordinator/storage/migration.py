@@ -42,7 +42,8 @@ def read_schema(connection: sa.Connection) -> int | None:
     needed = connection.scalar(statements.DOCUMENT, {"key": _COMPATIBLE})
     found = connection.scalar(sa.select(REVISION)) if REVISION.name in names else needed
     try:
-        schema, compatible = int(found or ""), int(needed or "")
+        schema = int(found or "")
+        compatible = int(needed or "")
     except ValueError:
         raise CorruptStateError("the number of its schema is missing or invalid") from None
     if schema < _FIRST or compatible > tables.SCHEMA:

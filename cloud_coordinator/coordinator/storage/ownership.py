@@ -30,7 +30,8 @@ class _Directory:
     """The local directory, with the methods of a `Bucket`."""
 
     def __init__(self, blobs: BlobStore) -> None:
-        self._root, self.names = blobs.root, blobs.names
+        self._root = blobs.root
+        self.names = blobs.names
 
     def __str__(self) -> str:
         return str(self._root)
@@ -88,7 +89,8 @@ class Ownership:
         return next((each for each in unmarked if each.names() - known), None)
 
     def _mark(self, places: Collection[_Directory | Bucket]) -> None:
-        content, self.warning = b"%s %d\n" % self._identify(), ""
+        content = b"%s %d\n" % self._identify()
+        self.warning = ""
         for place in places:
             place.write(_FILE, content)
 

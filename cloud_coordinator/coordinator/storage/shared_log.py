@@ -36,7 +36,8 @@ class SharedLog(AuditLog):
 
     def __init__(self, state: Path, identity: Identity, store: CoordinatorStore, *, keep: int | None) -> None:
         super().__init__(state, identity.key, identity.encoded_certificate, keep=keep)
-        self._state, self._store = state, store
+        self._state = state
+        self._store = store
         self._copied, self._trimmed = Head(), Trimmed()
         self._others: dict[str, bytes] = {}
 
@@ -49,7 +50,8 @@ class SharedLog(AuditLog):
             raise StorageError(f"cannot copy {error.filename} to the database: {error.strerror}") from error
 
     def _copy(self, head: Head) -> None:
-        log, paths = self._state / LOG, (*self.files(), *self._state.glob(TRUST))
+        log = self._state / LOG
+        paths = (*self.files(), *self._state.glob(TRUST))
         # Earlier logs never change, so their names are enough to compare.
         others = {path.name: b"" if path.suffix == ".jsonl" else path.read_bytes() for path in paths}
         if others == self._others:
@@ -66,13 +68,16 @@ class SharedLog(AuditLog):
             for path in paths:
                 if path != log and (not grown or others[path.name] != self._others[path.name]):
                     self._store.put_file(path.name, path.read_bytes())
-        self._copied, self._trimmed, self._others = head, trimmed, others
+        self._copied = head
+        self._trimmed = trimmed
+        self._others = others
 
 
 def fetch_files(state: Path, store: CoordinatorStore) -> None:
     """Write the database's copies to the state directory, unless the log there continues the copied one."""
     files = store.files()
-    local, copied = signed_part(state / LOG).get(state / LOG, b""), files.get(LOG, b"")
+    local = signed_part(state / LOG).get(state / LOG, b"")
+    copied = files.get(LOG, b"")
     if local != copied and continues(local, copied):
         return
     if not continues(copied, local):

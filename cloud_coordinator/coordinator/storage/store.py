@@ -592,7 +592,8 @@ class CoordinatorStore:
     def _committed(self, round: int, gateway: str) -> ExchangeRecord:
         """Return an existing exchange without its reveal. Those of the latest round are decoded only once."""
         if round > self._cached_round:
-            self._cached_round, self._cached = round, {}
+            self._cached_round = round
+            self._cached = {}
         cached = self._cached if round == self._cached_round else {}
         if gateway not in cached:
             cached[gateway] = _exchange(self._read(statements.EXCHANGE, key=round, gateway=gateway)[0])
@@ -622,7 +623,9 @@ class CoordinatorStore:
 
         A withdrawal needs each device's first and last round, and the lost rounds, so these stay.
         """
-        r, v, d = tables.rounds, tables.versions, tables.devices
+        r = tables.rounds
+        v = tables.versions
+        d = tables.devices
         needed = r.c.number.in_(sa.select(d.c.first_round)) | r.c.number.in_(sa.select(d.c.pending))
         with self.transaction():
             if self._write(sa.delete(r).where(r.c.number < below, r.c.outcome != tables.LOST, ~needed)):
@@ -725,7 +728,8 @@ class CoordinatorStore:
             by: ``round``, ``site`` or ``owner`` to group and order the sums by, or empty for one total.
             skip, limit: The page of sums to return.
         """
-        t, f = tables.costs, sa.func
+        t = tables.costs
+        f = sa.func
         group = [t.c[by]] if by else []
         # PostgreSQL would return the sums of integers as decimals.
         sums = (sa.cast(f.coalesce(f.sum(t.c[name]), 0), sa.BigInteger).label(name) for name in tables.COSTS)
@@ -771,7 +775,8 @@ class CoordinatorStore:
 
     def references(self) -> set[bytes]:
         """Return the names of all blobs that the database refers to."""
-        v, e = tables.versions, tables.reveals
+        v = tables.versions
+        e = tables.reveals
         names: set[bytes] = set()
         # The rows are distinct because nearly all versions of a long history share a card and have no file any more.
         for row in self._read(sa.select(v.c.file, v.c.card, v.c.state).distinct()):

@@ -96,13 +96,16 @@ def next_clips(
     """
     # Devices scale their deltas by weight / weight_cap.
     weight = meta.weight / meta.count
-    share, usual = weight / train.quantization.weight_cap, state.weight or weight
-    before, reach = np.array(state.clips), config.reach * share * _scales(weights, card)
+    share = weight / train.quantization.weight_cap
+    usual = state.weight or weight
+    before = np.array(state.clips)
+    reach = config.reach * share * _scales(weights, card)
     typical = np.exp2([follow(total, [each.log2_rms[i] for each in votes]) for i, total in enumerate(meta.log2_rms)])
     # Rounding errors are independent, so their sum grows with the root of the number of devices.
     sizes = np.array(train.sketch or [slot.size for slot in card.tensors])
     resolved = share * math.sqrt(meta.count) * np.array([rms(each) for each in np.split(mean, np.cumsum(sizes)[:-1])])
-    wanted, ceiling = _TYPICAL * typical, _MAX_GROWTH * reach
+    wanted = _TYPICAL * typical
+    ceiling = _MAX_GROWTH * reach
     if train.robust is Robust.NONE:
         grown = before * np.where(np.array(meta.clipped) > 0, 2.0, _DECAY * state.measured)
         floor = np.minimum(reach, _LEVEL * resolved * levels(config.bits)) if config.bits else reach
@@ -110,7 +113,8 @@ def next_clips(
     else:
         # A median does not average rounding errors out.
         resolved = np.minimum(resolved, typical)
-    clips, trained = np.minimum(wanted, ceiling), np.isin(range(len(sizes)), card.statistics, invert=True)
+    clips = np.minimum(wanted, ceiling)
+    trained = np.isin(range(len(sizes)), card.statistics, invert=True)
     most = _MAX_OF_STATISTICS if train.training.live_statistics else 1.0
     clips = np.where(trained, clips, np.clip(_TYPICAL * typical, before / most, before * most))
     return replace(

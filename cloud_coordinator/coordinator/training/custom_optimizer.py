@@ -109,7 +109,8 @@ class StoredOptimizer(CustomOptimizer):
         """Set the attributes that `state` returned."""
         file = io.BytesIO(state)
         while file.tell() < len(state):
-            name, value = str(np.load(file)), np.load(file)
+            name = str(np.load(file))
+            value = np.load(file)
             setattr(self._strategy, name, value if value.ndim else value.item())
 
 

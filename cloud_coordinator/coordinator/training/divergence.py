@@ -183,7 +183,8 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
     standing = _on_same_data(standing, quality)
     if explosion := loss_explosion(standing, quality):
         return DivergenceVerdict(standing, explosion)
-    accuracy, lost = quality.accuracy or 0.0, _lost_level(standing, quality)
+    accuracy = quality.accuracy or 0.0
+    lost = _lost_level(standing, quality)
     if lost is not None and lost - accuracy > _BEYOND * standing.largest_fall:
         fall = f"fell to {accuracy:.3f} from a stable level of {lost:.3f}"
         return DivergenceVerdict(standing, f"the accuracy on {quality.on.value} {fall}")
@@ -234,7 +235,8 @@ def _on_same_data(standing: Standing, quality: Quality) -> Standing:
 
 def loss_explosion(standing: Standing, quality: Quality) -> str:
     """Return how a version's loss has exploded, or an empty string."""
-    loss, usual = quality.loss or 0.0, max(quality.guessing, standing.largest_loss)
+    loss = quality.loss or 0.0
+    usual = max(quality.guessing, standing.largest_loss)
     if not math.isfinite(loss):
         return f"the loss on {quality.on.value} is not finite"
     if standing.recent and loss > _EXPLODES * usual:

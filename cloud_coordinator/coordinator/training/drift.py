@@ -100,7 +100,8 @@ class Drift:
 def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, config: DriftConfig) -> Drift:
     """Return how far the data have moved from a release's profile to a round's."""
     classes = profile_analytics(card).classes
-    means, variances = np.array([before.means, after.means]), np.array([before.variances, after.variances])
+    means = np.array([before.means, after.means])
+    variances = np.array([before.variances, after.variances])
     chance = _SURE * np.sqrt(variances.max(axis=0) * (before.sampling + after.sampling))
     moved = np.maximum(np.abs(means[1] - means[0]) - chance, 0)
 

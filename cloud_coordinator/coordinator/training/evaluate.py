@@ -102,7 +102,8 @@ class Evaluator:
             ConfigError: As `evaluate`.
         """
         assert card.objects is not None
-        model, loss = self._open(file, card), 0.0
+        model = self._open(file, card)
+        loss = 0.0
         pictures: list[Matches] = []
         for x, y, w in self._chunks(model):
             loss += model.evaluate(x, y, w=w).loss_sum
@@ -158,7 +159,8 @@ class Evaluator:
 
     def _chunks(self, model: Model) -> Iterator[tuple[Array, Array, Array | None]]:
         """Yield examples, targets and weights. The features of all examples may not fit into the memory together."""
-        data, size = self._data, model.card.batch
+        data = self._data
+        size = model.card.batch
         for at in np.split(np.arange(len(data)), range(size, len(data), size)):
             x, y = self._batches(model, data, at)
             yield x, y, data.weights(at)

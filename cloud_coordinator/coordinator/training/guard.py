@@ -83,7 +83,8 @@ def changed(before: Mapping[str, str], now: Mapping[str, str]) -> tuple[str, ...
 
     def factor(name: str) -> float:
         try:
-            old, new = abs(float(before[name])), abs(float(now[name]))
+            old = abs(float(before[name]))
+            new = abs(float(now[name]))
         except ValueError:
             return 0.0
         return abs(math.log(new / old)) if old and new else 0.0
@@ -167,7 +168,8 @@ class DivergenceGuard:
 
     def restart(self, record: VersionRecord) -> None:
         """Start over from a version that an operator published, in the surrounding transaction."""
-        state, quality = self._load(), self._validated(record)
+        state = self._load()
+        quality = self._validated(record)
         standing = Standing() if quality is None else judge(Standing(), quality).standing
         self.keep(GuardState(standing=standing, good=state.good, latest=state.good))
 
@@ -181,7 +183,9 @@ class DivergenceGuard:
             now: The current time, in unix milliseconds.
             shift: The data shift at which the devices have measured.
         """
-        state, used, base = self._load(), self._harmful(config), self._versions.recent[0]
+        state = self._load()
+        used = self._harmful(config)
+        base = self._versions.recent[0]
         quality = self._quality(made, base)
         if quality is None:
             return Judgment(state=replace(state, latest=used))
@@ -251,7 +255,8 @@ class DivergenceGuard:
 
         The cause is either the round's settings or the version that it started from, which cannot be measured then.
         """
-        declined, report = record.report.get("declined", {}), record.report
+        declined = record.report.get("declined", {})
+        report = record.report
         diverged = declined.get(DeclineReason.DIVERGED.value, 0)
         answers = report.get("committed", 0) + sum(report.get("excluded", {}).values()) + sum(declined.values())
         if not config.stop_at_divergence or 2 * diverged <= answers:
@@ -280,7 +285,8 @@ class DivergenceGuard:
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
         if self._versions.evaluator is not None:
             return self._validated(made.record)
-        meta, card = made.meta, self._versions.card(base)
+        meta = made.meta
+        card = self._versions.card(base)
         guessing = _guessing(card)
         is_pretrained = base.origin is Origin.PUBLISHED and not self._versions.has_random_weights(base)
         if meta.holdout_score is not None and card.metric is Metric.ACCURACY:
@@ -311,7 +317,8 @@ class DivergenceGuard:
 
     def _validated(self, record: VersionRecord) -> Quality | None:
         card = self._versions.card(record)
-        accuracy, loss = record.metrics.get(Metric.ACCURACY), record.metrics.get("loss")
+        accuracy = record.metrics.get(Metric.ACCURACY)
+        loss = record.metrics.get("loss")
         # A model that is judged by its loss may give up accuracy in one output for another.
         accuracy = None if card.metric is Metric.LOSS else accuracy
         if self._versions.evaluator is None or (accuracy is None and loss is None):

@@ -41,7 +41,8 @@ class ServerOptimizer:
     """
 
     def __init__(self, config: OptimizerConfig, dimension: int) -> None:
-        self._config, self._dimension = config, dimension
+        self._config = config
+        self._dimension = dimension
         match config.name:
             case OptimizerName.FEDAVG:
                 self._moments: tuple[Vector, ...] = ()
@@ -95,7 +96,9 @@ class ServerOptimizer:
         Raises:
             StorageError: It belongs to another optimizer or dimension, or is corrupt; the moments are unchanged.
         """
-        name, dimension, vectors = self._config.name, self._dimension, len(self._moments)
+        name = self._config.name
+        dimension = self._dimension
+        vectors = len(self._moments)
         if len(state) != _HEAD.size + 8 * dimension * vectors:
             raise StorageError(
                 f"the stored optimizer state ({len(state)} bytes) does not match the {name} optimizer for a "

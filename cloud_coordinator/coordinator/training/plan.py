@@ -240,7 +240,8 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
     """
     selected = config.selection.fraction * devices
     likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.selection.fraction)))
-    cap, cohort = config.selection.cohort_cap, config.aggregation.minimum_cohort
+    cap = config.selection.cohort_cap
+    cohort = config.aggregation.minimum_cohort
     return min(max(likely, last_sum, cohort, min(cohort + SPARE, devices)), cap) if devices else cap
 
 

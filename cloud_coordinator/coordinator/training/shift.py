@@ -44,7 +44,8 @@ def shifted(value: float, metric: Metric, shift: float) -> float:
 
 def at_shift(metrics: Mapping[str, float], shift: float) -> Mapping[str, float]:
     """Return a version's metrics with the held-out score to expect at a later data shift."""
-    score, harder_by = Score.of(metrics), shift - shift_of(metrics)
+    score = Score.of(metrics)
+    harder_by = shift - shift_of(metrics)
     if score is None or not score.held_out or harder_by <= 0:
         return metrics
     return {**metrics, score.metric.of_holdout: shifted(score.value, score.metric, harder_by)}

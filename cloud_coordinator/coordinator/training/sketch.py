@@ -57,7 +57,8 @@ def choose_slots(
     Raises:
         ConfigError: The budget has no room for one slot per tensor, or is strict and has none for the statistics.
     """
-    lanes, fixed = WORD_BITS // lane_bits, body_size(meta_words + 1)
+    lanes = WORD_BITS // lane_bits
+    fixed = body_size(meta_words + 1)
     room = (budget - fixed) // 8 * lanes
     statistics = {i: card.tensors[i].size if live else 1 for i in card.statistics}
     fewest = sum(statistics.get(i, 1) if strict else 1 for i in range(len(card.tensors)))
@@ -103,7 +104,8 @@ def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence
         slots: The number of slots of each tensor in the round.
         card: The card of the model.
     """
-    ratios, spans = _ratios(slots, card), card.table.splits()
+    ratios = _ratios(slots, card)
+    spans = card.table.splits()
     measured = [span for span, ratio in zip(spans, ratios, strict=True) if ratio > 1]
     if before.assumed and not measured:
         # Once all tensors are sent whole, the largest one shows when a sketch is harmless again.
@@ -117,7 +119,9 @@ def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence
             precision += (span.stop - span.start) * (rms(error[span]) / deviation) ** 2
     if not measured or precision < 1:
         return before
-    estimate, margin, assumed = total / precision, _SURE / math.sqrt(precision), before.assumed
+    estimate = total / precision
+    margin = _SURE / math.sqrt(precision)
+    assumed = before.assumed
     if estimate - margin > max(assumed, min(_NOTICEABLE, _HARMFUL_LOAD / max(ratios))):
         assumed = min(estimate, 1.0)
     elif estimate < assumed / 2:

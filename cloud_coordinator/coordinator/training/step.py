@@ -216,7 +216,8 @@ def take_step(
         usable = sums.read(total, plan)
         meta = usable.meta
         mean = robust.mean(scheme.grid) if robust else mean_delta(usable.values, scheme.grid, weight=meta.weight)
-        vector, damped = scheme.lift(mean), False
+        vector = scheme.lift(mean)
+        damped = False
         # Under differential privacy, devices report nothing, and the grid and the sketch follow from the noise.
         adapts = plan.privacy is None
         if adapts and (slots := plan.train.sketch):
@@ -225,7 +226,8 @@ def take_step(
                 undone = measure_undone(undone, vector, state.residual, slots, card)
             clips = replace(clips, undone=undone)
             factor = damping(slots, card, undone if clips.measured else replace(undone, assumed=_FIRST_UNDONE))
-            vector, damped = _scaled(vector, factor, card), clips.measured and factor < 1
+            vector = _scaled(vector, factor, card)
+            damped = clips.measured and factor < 1
         name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
@@ -240,7 +242,8 @@ def take_step(
             kinds=card.kinds,
             frozen=not plan.train.training.live_statistics,
         )
-        patched, scale = patch(base, step, card.table, residual=state.residual), 1.0
+        patched = patch(base, step, card.table, residual=state.residual)
+        scale = 1.0
         # The bound applies to the patched file, so rounding may need another pass.
         while (moved := step_rms(base, patched.file, card.table, card.statistics)) > largest > 0:
             scale *= _MARGIN * largest / moved

@@ -191,7 +191,8 @@ class Versions:
         Raises:
             ConfigError: It does not.
         """
-        policy, changes = self._policy(), bool(self.recent) and self.recent[0].card_ref.digest != card.digest
+        policy = self._policy()
+        changes = bool(self.recent) and self.recent[0].card_ref.digest != card.digest
         if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
             raise ConfigError(
                 f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
@@ -232,7 +233,8 @@ class Versions:
             card = publishable_card(source.encoded_card, chunk=self._chunk)
         except (ValueError, LocalProtocolError) as error:
             raise ConfigError(f"model {source.card.name}: {error}") from error
-        needed, largest = _NAMED * len(full.ref.parts) + _MANIFEST_REST, self._config.broker.largest_retained
+        needed = _NAMED * len(full.ref.parts) + _MANIFEST_REST
+        largest = self._config.broker.largest_retained
         if needed > largest:
             raise ConfigError(
                 f"model {source.card.name} is too large for the broker: its manifest can grow to {needed} bytes, but "
@@ -295,8 +297,10 @@ class Versions:
         latest = self.latest
         if latest is None or latest.file is None or record.file is None:
             return record
-        policy, what = self._policy(), f"version {record.version}"
-        bound, is_rollback = step_bound(policy), record.origin is Origin.ROLLBACK
+        policy = self._policy()
+        what = f"version {record.version}"
+        bound = step_bound(policy)
+        is_rollback = record.origin is Origin.ROLLBACK
         bounded = bound.largest and record.sha256 not in bound.models
         # Devices can apply patches only while the model card stays the same.
         if record.card != latest.card:
@@ -304,7 +308,9 @@ class Versions:
             if bounded and not is_rollback and policy.other_cards is not OtherCards.ANY:
                 raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy does not allow the weights of {what}")
             return record
-        before, after, card = self._blobs.get(latest.file), self._blobs.get(record.file), self.card(record)
+        before = self._blobs.get(latest.file)
+        after = self._blobs.get(record.file)
+        card = self.card(record)
         if bounded:
             moved = step_rms(before, after, card.table, card.statistics)
             if is_rollback:
@@ -327,7 +333,8 @@ class Versions:
         """
         if record.file is None:
             raise ConfigError(f"the file for version {record.version} is no longer kept. See storage.keep_versions.")
-        file, card = record.full_ref, record.card_ref
+        file = record.full_ref
+        card = record.card_ref
         if file is None or not self._blobs.has(file.digest):
             whole = make_publishable(self._blobs.get(record.file), level=_FILE_LEVEL, chunk=self._chunk)
             self._blobs.put(whole.data)
@@ -355,9 +362,12 @@ class Versions:
             StepError: The sum cannot produce a version.
             StorageError: An object is missing or corrupt, or cannot be written.
         """
-        base, blobs = self.recent[0], self._blobs
+        base = self.recent[0]
+        blobs = self._blobs
         assert base.file is not None
-        file, card, number = blobs.get(base.file), self.card(base), base.version + 1
+        file = blobs.get(base.file)
+        card = self.card(base)
+        number = base.version + 1
         step = take_step(
             total,
             plan=plan,

@@ -63,7 +63,8 @@ def trim(total: float, votes: Sequence[float]) -> float:
     """Limit a mean to the range of the votes without their lowest and highest third: for three, to their median."""
     if len(votes) < 3:
         return total
-    ordered, out = sorted(votes), len(votes) // 3
+    ordered = sorted(votes)
+    out = len(votes) // 3
     return min(max(total, ordered[out]), ordered[-1 - out])
 
 

@@ -44,7 +44,8 @@ def project(node: Node) -> Tensor:
     t = [node[1][:, number : number + 1] for number in range(8)]
     depth = t[6] * right + t[7] * down + 1.0
     places = [(t[3] * right + t[4] * down + t[5]) / depth, (t[0] * right + t[1] * down + t[2]) / depth]
-    fill, border = node[3], node.attribute("fill_mode")
+    fill = node[3]
+    border = node.attribute("fill_mode")
     if border != "CONSTANT":
         places = [
             tf.clip_by_value(_INSIDE[border](place, length), 0.0, length - 1.0)
@@ -55,7 +56,8 @@ def project(node: Node) -> Tensor:
     corners = [tf.floor(place + 0.5 if nearest else place) for place in places]
     total = tf.zeros([])
     for row, column in [(0, 0)] if nearest else [(0, 0), (0, 1), (1, 0), (1, 1)]:
-        share, index = tf.ones([]), tf.zeros([])
+        share = tf.ones([])
+        index = tf.zeros([])
         for place, corner, step, length in zip(places, corners, (row, column), size, strict=True):
             neighbor = corner + float(step)
             inside = tf.clip_by_value(neighbor, 0.0, length - 1.0)

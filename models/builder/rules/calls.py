@@ -45,7 +45,8 @@ def if_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
 @forward("While", "StatelessWhile")
 def while_(node: Node) -> list[Tensor]:
     """Run one of the model's own loops. No gradient flows through it."""
-    condition, body = _called(node, "cond"), _called(node, "body")
+    condition = _called(node, "cond")
+    body = _called(node, "body")
     found: list[Tensor] = tf.while_loop(
         lambda *values: run(node, condition, values)[0], lambda *values: run(node, body, values), node.inputs
     )

@@ -51,7 +51,9 @@ def _is_learned(node: Node) -> bool:
 
 @forward("Conv2D")
 def conv2d(node: Node) -> Tensor:
-    x, kernel, learned = node[0], node[1], _is_learned(node)
+    x = node[0]
+    kernel = node[1]
+    learned = _is_learned(node)
     if _is_pointwise(node) and learned:
         x = _every(x, node.attribute("strides"))
         product = tf.matmul(tf.reshape(x, [-1, kernel.shape[2]]), tf.reshape(kernel, kernel.shape[2:]))
@@ -77,7 +79,8 @@ def conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
         return _pointwise_gradient(node, flow)
     _reject_dilation(node)
     groups = image[3] // kernel[2]
-    strides, padding = node.attribute("strides")[1:3], node.attribute("padding")
+    strides = node.attribute("strides")[1:3]
+    padding = node.attribute("padding")
     axes = windows(node, image[1:3], kernel[:2])
 
     def of_image() -> Tensor:
@@ -96,7 +99,8 @@ def conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 
 def _pointwise_gradient(node: Node, flow: Tensor) -> list[Gradient]:
     (batch, height, width, channels), kernel = node.shapes
-    strides, pixels = node.attribute("strides"), tf.reshape(flow, [-1, kernel[3]])
+    strides = node.attribute("strides")
+    pixels = tf.reshape(flow, [-1, kernel[3]])
 
     def of_image() -> Tensor:
         x = tf.matmul(pixels, transposed(tf.reshape(node[1], kernel[2:])))
@@ -114,7 +118,9 @@ def _pointwise_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 @forward("Conv2DBackpropInput")
 def conv2d_transpose(node: Node) -> Tensor:
     """Transpose a convolution (sizes, kernel, image): its output is what the plain one has as its image's gradient."""
-    kernel, flow, sizes = node[1], node[2], tuple(node.operation.outputs[0].shape)
+    kernel = node[1]
+    flow = node[2]
+    sizes = tuple(node.operation.outputs[0].shape)
     axes = windows(node, sizes[1:3], kernel.shape[:2])
     learned = _is_learned(node) and not node.replay.constant
     if learned and gathering.is_folded(kernel.shape, axes) and set(node.attribute("dilations")) == {1}:
@@ -159,7 +165,8 @@ def depthwise_conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
         x = tf.reshape(tf.transpose(x, (1, 2, 0, 3)), [1, down.span, right.span, -1])
         kernel = tf.reshape(tf.transpose(flow, (1, 2, 0, 3)), [down.count, right.count, -1, 1])
         strides = (down.stride, right.stride)
-        parts, most = [(x, kernel)], _MAX_CHANNELS
+        parts = [(x, kernel)]
+        most = _MAX_CHANNELS
         if x.shape[-1] > most:
             parts = [(x[..., a : a + most], kernel[:, :, a : a + most]) for a in range(0, x.shape[-1], most)]
         gradients = [tf.nn.depthwise_conv2d(*part, [1, 1, 1, 1], "VALID", dilations=strides) for part in parts]

@@ -99,10 +99,12 @@ def pow_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 @forward("Atan2")
 def atan2(node: Node) -> Tensor:
     """The builtin does not broadcast."""
-    y, x = node[0], node[1]
+    y = node[0]
+    x = node[1]
     if y.shape.as_list() != x.shape.as_list():
         shape = tf.broadcast_dynamic_shape(tf.shape(y), tf.shape(x))
-        y, x = tf.broadcast_to(y, shape), tf.broadcast_to(x, shape)
+        y = tf.broadcast_to(y, shape)
+        x = tf.broadcast_to(x, shape)
     return tf.atan2(y, x)
 
 
@@ -175,7 +177,8 @@ def relu(node: Node) -> Tensor:
 
     It fuses one into the product before it, and then replaces that product by one that cannot hold it.
     """
-    x, before = node[0], node.operation.inputs[0].op
+    x = node[0]
+    before = node.operation.inputs[0].op
     if before.type in ("MatMul", "BatchMatMulV2", "Einsum", "Reshape", "Conv2D"):
         above = (x + tf.abs(x)) * 0.5
         return above if node.type == "Relu" else tf.minimum(above, 6.0)

@@ -30,7 +30,8 @@ def convolve(x: Tensor, kernel: Tensor, axes: Sequence[Axis]) -> Tensor:
     if not is_folded(kernel.shape, axes):
         product = tf.matmul(_windows(x, axes), tf.reshape(kernel, [-1, kernel.shape[3]]), transpose_a=True)
         return tf.reshape(product, [-1, *(axis.count for axis in axes), kernel.shape[3]])
-    x, kernel = _folded_image(x, axes), _folded_kernel(kernel, axes)
+    x = _folded_image(x, axes)
+    kernel = _folded_kernel(kernel, axes)
     rows, columns, channels, filters = kernel.shape
     height, width = x.shape[1] - rows + 1, x.shape[2] - columns + 1
     kernel = tf.transpose(tf.reshape(kernel, [rows, columns * channels, filters]), (1, 0, 2))
@@ -87,7 +88,9 @@ def kernel_gradient(x: Tensor, flow: Tensor, axes: Sequence[Axis]) -> Tensor:
         return _turned(kernel_gradient(flow, x, _back(axes)))
     x = _folded_image(x, axes)
     _, height, width, filters = flow.shape
-    rows, columns, channels = x.shape[1] - height + 1, x.shape[2] - width + 1, x.shape[3]
+    rows = x.shape[1] - height + 1
+    columns = x.shape[2] - width + 1
+    channels = x.shape[3]
     pixels = tf.reshape(_gathered(x, range(columns)), [-1, columns * channels])
     if rows > 1:
         flow = tf.pad(flow, [(0, 0), (rows - 1, rows - 1), (0, 0), (0, 0)])

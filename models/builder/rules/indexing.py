@@ -29,7 +29,9 @@ def look_up(node: Node) -> Tensor:
 @forward("DenseBincount")
 def count(node: Node) -> Tensor:
     """Count how often each integer occurs, or whether it does."""
-    weights, dtype, size = node.shapes[2], node.operation.outputs[0].dtype, node.operation.inputs[1]
+    weights = node.shapes[2]
+    dtype = node.operation.outputs[0].dtype
+    size = node.operation.inputs[1]
     # TensorFlow compares the size that was asked for with the largest number there is.
     size = tf.get_static_value(size.op.inputs[0] if size.op.type in ("Maximum", "Minimum") else size)
     if size is None:
@@ -44,7 +46,8 @@ def count(node: Node) -> Tensor:
 @backward("GatherV2")
 def gather_gradient(node: Node, flow: Tensor) -> list[Gradient]:
     """Add up what falls on the same row, as SCATTER_ND does; a product with one-hot rows takes 20 times longer."""
-    shape, batch_axes = node.shapes[0], node.attribute("batch_dims")
+    shape = node.shapes[0]
+    batch_axes = node.attribute("batch_dims")
     axis = int(node.constant(2)) % len(shape)
     batch, outer, size, inner = (
         math.prod(shape[:batch_axes]),

@@ -31,7 +31,8 @@ def matmul(node: Node) -> Tensor:
     if not parts:
         options = {name: node.attribute(name) for name in ("transpose_a", "transpose_b")}
         return tf.matmul(node[0], node[1], **options)
-    x, total = node[0], None
+    x = node[0]
+    total = None
     for read, first, last in parts:
         with tf.control_dependencies([x if total is None else total]):
             product = tf.matmul(x[:, first:last], read())

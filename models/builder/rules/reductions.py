@@ -47,7 +47,8 @@ def cumsum_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 
 def _examples_mask(node: Node, axes: list[int]) -> Tensor | None:
     """Return what each example counts in a mean over examples, (batch, 1, ...); None for another mean."""
-    replay, x = node.replay, node.operation.inputs[0]
+    replay = node.replay
+    x = node.operation.inputs[0]
     if replay.mask is None or 0 not in axes or not x.dtype.is_floating or x.name not in replay.program.batched:
         return None
     return tf.reshape(replay.mask, [-1] + [1] * (len(node.shapes[0]) - 1))

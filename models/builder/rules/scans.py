@@ -134,7 +134,8 @@ def _add_each(totals: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> l
 
 
 def _inputs(scan: Scan, node: Node) -> tuple[list[Tensor], list[Tensor], list[Tensor], dict[int, Tensor]]:
-    inputs, states = node.inputs, scan.sequences + scan.states
+    inputs = node.inputs
+    states = scan.sequences + scan.states
     weights = len(scan.program.inputs)
     return (
         inputs[: scan.sequences],

@@ -142,7 +142,8 @@ def dilate(x: Tensor, steps: Sequence[int]) -> Tensor:
     for axis, step in enumerate(steps):
         if step > 1 and x.shape[axis] > 1:
             shape = list(x.shape)
-            rows, run = math.prod(shape[: axis + 1]), math.prod(shape[axis + 1 :])
+            rows = math.prod(shape[: axis + 1])
+            run = math.prod(shape[axis + 1 :])
             x = tf.pad(tf.reshape(x, [rows, 1, run]), [[0, 0], [0, step - 1], [0, 0]])
             shape[axis] *= step
             size = [s - step + 1 if i == axis else s for i, s in enumerate(shape)]

@@ -40,7 +40,8 @@ class Axis:
 
 def windows(node: Node, image: Sequence[int], size: Sequence[int]) -> tuple[Axis, Axis]:
     """Read strides and padding of an operation; TensorFlow puts the odd pixel of padding at the end."""
-    strides, same = node.attribute("strides")[1:3], node.attribute("padding") == "SAME"
+    strides = node.attribute("strides")[1:3]
+    same = node.attribute("padding") == "SAME"
 
     def axis(length: int, size: int, stride: int) -> Axis:
         count = -(-length // stride) if same else (length - size) // stride + 1

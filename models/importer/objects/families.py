@@ -42,7 +42,9 @@ class Ssd:
 
     def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
         settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
-        self.boxes, self.logits, self.outputs = operator.inputs[0], sigmoid.inputs[0], operator.inputs
+        self.boxes = operator.inputs[0]
+        self.logits = sigmoid.inputs[0]
+        self.outputs = operator.inputs
         self.scales = tuple(float(settings[f"{each}_scale"]) for each in "yxhw")
         self._anchors = network.tensors[operator.inputs[2]].values().reshape(1, -1, 4)
         self.objects = Objects(
@@ -79,7 +81,9 @@ class Yolo:
     batch = 4
 
     def __init__(self, network: Network, output: int, sigmoid: Node, picture: tuple[int, ...]) -> None:
-        self.boxes, self.logits, self.outputs = output, sigmoid.inputs[0], (output,)
+        self.boxes = output
+        self.logits = sigmoid.inputs[0]
+        self.outputs = (output,)
         self.scales: tuple[float, ...] = (1.0,) * 4
         self.objects = Objects(classes=network.tensors[output].shape[1] - 4, trained=())
         self._height, self._width = picture[:2]

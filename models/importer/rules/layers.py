@@ -57,7 +57,8 @@ def conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> T
         return dense(x, kernel.reshape(filters, channels), None).reshape(*x.shape[:3], filters) + bias.reshape(-1)
     if groups == 1:
         return convolve(x, kernel, bias, window)
-    parts, each = [], filters // groups
+    parts = []
+    each = filters // groups
     for group in range(groups):
         image = cut_axis(x, 3, group * channels, (group + 1) * channels)
         parts.append(convolve(image, cut_axis(kernel, 0, group * each, (group + 1) * each), None, window))
@@ -77,8 +78,10 @@ def depthwise_conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = 
 
 @rule("TRANSPOSE_CONV")
 def transpose_conv(call: Call, _: Tensor, kernel: Tensor, x: Tensor, bias: Tensor | None = None) -> Tensor:
-    kernel, x = _shared(kernel), x.reshape(-1, *x.shape[2:])
-    window, widths = _window(call, kernel.shape[1:3]), []
+    kernel = _shared(kernel)
+    x = x.reshape(-1, *x.shape[2:])
+    window = _window(call, kernel.shape[1:3])
+    widths = []
     for axis, wanted in enumerate(call.shape()[1:3]):
         cropped = max(window.span(axis, x.shape[axis + 1]) - wanted, 0) // 2
         x = dilate(x, axis + 1, window.strides[axis])
@@ -135,7 +138,8 @@ def average_pool(call: Call, x: Tensor) -> Tensor:
 
 def _builtin_pool(call: Call, x: Tensor) -> Tensor:
     """Pool with the original operator, which is faster but has no gradient."""
-    images, copied = x.reshape(-1, *x.shape[2:]), options("Pool2D", **call.node.options)
+    images = x.reshape(-1, *x.shape[2:])
+    copied = options("Pool2D", **call.node.options)
     copied.fusedActivationFunction = 0
     return images.apply(call.node.kind, shape=(images.shape[0], *call.shape()[1:]), options=copied)
 
@@ -153,14 +157,16 @@ def resize_bilinear(call: Call, x: Tensor, _: Tensor) -> Tensor:
     for axis in (2, 3):
         positions = np.clip(_source_positions(call, x, axis) - 0.5 * call["halfPixelCenters"], 0, x.shape[axis] - 1)
         share = (positions % 1).reshape(-1, *[1] * (4 - axis))
-        below, above = np.floor(positions).astype(int), np.ceil(positions).astype(int)
+        below = np.floor(positions).astype(int)
+        above = np.ceil(positions).astype(int)
         x = take(x, axis, below) * (1 - share) + take(x, axis, above) * share
     return x
 
 
 def _source_positions(call: Call, x: Tensor, axis: int) -> np.ndarray:
     """Return where each resized pixel lies in the image, in float32 as in the runtimes."""
-    old, new = x.shape[axis], call.shape()[axis - 1]
+    old = x.shape[axis]
+    new = call.shape()[axis - 1]
     scale = (old - 1) / (new - 1) if call["alignCorners"] and new > 1 else old / new
     return (np.arange(new, dtype=np.float32) + np.float32(0.5 * call["halfPixelCenters"])) * np.float32(scale)
 

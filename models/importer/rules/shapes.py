@@ -53,7 +53,8 @@ def split_v(call: Call, x: Tensor, *_: Tensor) -> list[Tensor]:
 
 
 def _split(call: Call, x: Tensor, axis: int) -> list[Tensor]:
-    parts, start = [], 0
+    parts = []
+    start = 0
     for output in range(len(call.node.outputs)):
         length = call.shape(output)[axis - 1]
         parts.append(cut_axis(x, axis, start, start + length))

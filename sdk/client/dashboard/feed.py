@@ -121,7 +121,8 @@ class Feed:
         listed = await _if_known(ask_devices(client, commands.ListDevices(limit=_DEVICES)))
         devices, matched = (listed.devices, listed.matched) if listed else ((), 0)
         releases = await _if_known(client.ask(commands.ListReleases()))
-        versions, parameters = self.view.versions, self.view.parameters
+        versions = self.view.versions
+        parameters = self.view.parameters
         last = status.history[-1].round if status.history else 0
         # An evaluation round adds a score without making a version.
         if last != self._measured or status.version != (versions[0].version if versions else 0):
@@ -131,7 +132,8 @@ class Feed:
             self._show(replace(self.view, rounds=self._merged(rounds, latest=status.round)))
         metrics = self.view.metrics
         if last != self._measured:
-            metrics, self._measured = await _if_known(client.ask(commands.ShowMetrics())) or metrics, last
+            metrics = await _if_known(client.ask(commands.ShowMetrics())) or metrics
+            self._measured = last
         if self.view.status is None:
             self._take(await anext(client.watch()))
         has_tasks = client.coordinator is not None and client.coordinator.tasks
@@ -173,7 +175,8 @@ class Feed:
         """Replace the view, and wake those that wait for a new one."""
         if view != self.view:
             self.view = view
-            changed, self._changed = self._changed, asyncio.Event()
+            changed = self._changed
+            self._changed = asyncio.Event()
             changed.set()
 
 

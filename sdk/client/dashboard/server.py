@@ -126,7 +126,8 @@ class Dashboard:
         self.feed = self._feeds.own
         self.read_only = read_only or not controls_fleet(client.identity.certificate)
         self.token = secrets.token_urlsafe(24)
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self._changes: defaultdict[str, Changes] = defaultdict(Changes)
         self._devices = DeviceDirectory()
         self._naming: asyncio.Task[None] | None = None
@@ -236,7 +237,8 @@ class Dashboard:
             raise _Rejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MAX_COMMAND} bytes")
         try:
             asked = json.loads(await request.read())
-            command, arguments = Command(asked["command"]), dict(asked.get("arguments", {}))
+            command = Command(asked["command"])
+            arguments = dict(asked.get("arguments", {}))
         except (ValueError, TypeError, KeyError, RecursionError) as error:
             raise _Rejection(HTTPStatus.BAD_REQUEST, "the request is not a valid command") from error
         if command not in ALLOWED:

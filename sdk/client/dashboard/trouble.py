@@ -92,7 +92,8 @@ def _answers(view: View) -> Iterator[Trouble]:
 def _sites(view: View, now: int) -> Iterator[Trouble]:
     latest = 0 if view.status is None else view.status.version
     for site in view.sites:
-        name, gateway = site.name, site.id
+        name = site.name
+        gateway = site.id
         show = Remedy(line=f"fleetfed fleet show {shlex.quote(gateway)}")
         if site.state not in (MemberState.READY, MemberState.SLEEPING):
             since = f"{format_duration(now - site.since)} ago" if site.since else "unexpectedly"
@@ -111,7 +112,8 @@ def _lost(view: View, now: int) -> Iterator[Trouble]:
         if device.state == MemberState.LOST:
             named[device.gateway].append(device)
     for site in view.sites:
-        devices, count = named[site.id], max(site.lost or 0, len(named[site.id]))
+        devices = named[site.id]
+        count = max(site.lost or 0, len(named[site.id]))
         if site.state != MemberState.READY or count <= _MANY * (site.devices or 0):
             continue
         name = site.name

@@ -64,7 +64,10 @@ class Bench:
     """
 
     def __init__(self, data: FleetExamples, directory: Path, *, seed: int, show: Callable[[str], object]) -> None:
-        self._data, self._directory, self._seed, self._show = data, directory, seed, show
+        self._data = data
+        self._directory = directory
+        self._seed = seed
+        self._show = show
         self._fingerprint = hashlib.sha256(f"{VERSION} {seed}".encode())
         for array in itertools.chain(*data.devices.values(), data.test):
             self._fingerprint.update(np.ascontiguousarray(array).data)
@@ -141,7 +144,8 @@ class Bench:
     def _alone(self, start: Run, federated: Measured) -> Measured:
         """Train each device that took part on its share of the fleet's work."""
         shares = {name: rounds * len(self._data.devices[name][1]) for name, rounds in federated.rounds_of.items()}
-        work, scores = sum(federated.examples), list[float]()
+        work = sum(federated.examples)
+        scores = list[float]()
         for name, share in sorted(shares.items()):
             own = max(round(work * share / sum(shares.values())), 1)
             x, y = self._data.devices[name]
@@ -151,7 +155,8 @@ class Bench:
 
     def _train(self, start: Run, data: Dataset, work: Sequence[int]) -> Iterator[float]:
         """Train with Adam and without quantization; yield the accuracy after each number of examples in ``work``."""
-        slower, stages = int(_FAST * sum(work)), list[Stage]()
+        slower = int(_FAST * sum(work))
+        stages = list[Stage]()
         for begin, end in itertools.pairwise(itertools.accumulate(work, initial=0)):
             middle = min(max(slower, begin), end)
             stages += zip((middle - begin, end - middle), _SCHEDULE, strict=True)

@@ -63,7 +63,8 @@ def plot(table: Table, rows: Mapping[str, Measured], path: Path) -> None:
     panels: Any = figure.subplots(1, 2, sharey=True)
     by_round, by_cost = panels
     for number, (name, row) in enumerate(rows.items()):
-        percent, color = 100 * np.array(row.accuracy), f"C{number}"
+        percent = 100 * np.array(row.accuracy)
+        color = f"C{number}"
         if name == ALONE:
             by_round.axhline(percent[0], color=color, linestyle="--", label=f"{name}, at the end")
         else:

@@ -195,7 +195,10 @@ class _NormalWindows:
 
     def __init__(self, grid: Grid, rows: Rows, stretches: list[Stretch], card: ModelCard, most: int) -> None:
         assert card.series is not None
-        self._grid, self._series, self._size, self._most = grid, card.series, card.window, most
+        self._grid = grid
+        self._series = card.series
+        self._size = card.window
+        self._most = most
         classes = classify_stretches(stretches, card, Skipped())
         marks = [(stretch, _health(number == card.normal_class)) for stretch, number in classes]
         # A fault often begins before its label, and outlasts it. That time counts only if there is too little else.

@@ -93,7 +93,8 @@ class Layout:
         self.time = self._find_time()
         self.senders = [name for name in self.columns if self._names_sender(name)]
         self.tag = self.value = self.quality = ""
-        tag, value = self.find((*TAG_KEYS, "id"), self.senders), self.find(VALUE_KEYS)
+        tag = self.find((*TAG_KEYS, "id"), self.senders)
+        value = self.find(VALUE_KEYS)
         # In a wide table, a column named "state" or "V" is one quantity among several.
         measured = [name for name in self.columns if self._has_fractions(name) and key_of(name) not in TIME_KEYS]
         is_certain = key_of(value) in ("value", "varvalue") or key_of(tag) == "entityid"

@@ -60,7 +60,8 @@ def parse_quantity(cell: str, thousands: str) -> tuple[float, str] | None:
 
 def is_convertible(unit: str, wanted: str) -> bool:
     """Return whether two units differ at most in their SI prefixes."""
-    source, target = _PREFIXED.fullmatch(unit), _PREFIXED.fullmatch(wanted)
+    source = _PREFIXED.fullmatch(unit)
+    target = _PREFIXED.fullmatch(wanted)
     return source[2] == target[2] if source and target else unit == wanted
 
 
@@ -72,7 +73,8 @@ def convert(value: float, unit: str, wanted: str) -> float:
     """
     if unit == wanted:
         return value
-    source, target = _PREFIXED.fullmatch(unit), _PREFIXED.fullmatch(wanted)
+    source = _PREFIXED.fullmatch(unit)
+    target = _PREFIXED.fullmatch(wanted)
     if not (source and target and source[2] == target[2]):
         raise SkippedError(Cause.AMBIGUOUS)
     return value * _FACTORS[source[1]] / _FACTORS[target[1]]

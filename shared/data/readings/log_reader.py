@@ -88,8 +88,12 @@ class LogReader:
         most_bytes: int | None,
         units: dict[str, str],
     ) -> None:
-        self._layout, self._sources, self._skipped = layout, sources, skipped
-        self._label, self._most_bytes, self._units = label, most_bytes, units
+        self._layout = layout
+        self._sources = sources
+        self._skipped = skipped
+        self._label = label
+        self._most_bytes = most_bytes
+        self._units = units
         self._channels = {channel.name: channel for channel in channels}
         values = {label, *(source.field for source in sources.values())}
         self._senders = [column for column in layout.senders if column not in values]

@@ -97,7 +97,8 @@ def format_choices(cell: str) -> str:
     """Return both formats of a date for which `has_either_order` holds, for a message."""
     found = _EITHER_ORDER.match(cell)
     assert found is not None
-    mark, year = found[2], "%Y" if len(found[4]) == 4 else "%y"
+    mark = found[2]
+    year = "%Y" if len(found[4]) == 4 else "%y"
     return f'"%d{mark}%m{mark}{year}" or "%m{mark}%d{mark}{year}"'
 
 
@@ -119,7 +120,9 @@ def _seconds_of_day(clock: str) -> float:
     if found is None:
         raise ValueError(clock)
     hours, minutes, seconds, half, sign, offset_hours, offset_minutes = found.groups("0")
-    hour, minute, second = int(hours), int(minutes), float(seconds.replace(",", "."))
+    hour = int(hours)
+    minute = int(minutes)
+    second = float(seconds.replace(",", "."))
     if hour > 24 or minute > 59 or second >= 61:
         raise ValueError(clock)
     if found[4]:

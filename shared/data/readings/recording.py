@@ -36,7 +36,8 @@ class Stretch(NamedTuple):
         """Return the number of the class that the label names in any case, or by its number; else None."""
         if self.label in names:
             return names.index(self.label)
-        lowered, normal = [name.lower() for name in names], find_normal_class(names)
+        lowered = [name.lower() for name in names]
+        normal = find_normal_class(names)
         if self.label.lower() in lowered:
             return lowered.index(self.label.lower())
         if self.is_normal and normal is not None:
