@@ -85,7 +85,7 @@ def quickstart(
     again = f"{command_name()} quickstart --keep{'' if directory == _DIRECTORY else f' --dir {directory}'}"
     next_steps = (
         (again, "resume training and keep the fleet running"),
-        ("docs/tutorials/your-model.md", "add a device, move one to another machine, export the model"),
+        ("docs/tutorials/your-model.md", "export the model, publish a new one, add real devices"),
     )
     return local_fleet.train(
         next_steps, model=model, build=build, data=data, directory=directory, lasting=True, **options

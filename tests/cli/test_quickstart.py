@@ -67,7 +67,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     model = CurrentModel(directory / "fleet" / "bath" / "state" / "release")
     assert model.predict(digits().x[:3]).shape == (3, 10)
 
-    # These commands follow docs/tutorials/your-model.md.
+    # These commands follow "Without a hub" in docs/how-to/set-up.md.
     assert run(["keys", "issue", "attic", "--role", "device", "--site", "north", "--dir", "fleet/keys"]) == 0
     attic = directory / "fleet" / "attic"
     attic.mkdir()
