@@ -80,10 +80,11 @@ nav:
       - tutorials/from-flower.md
   - How-to guides:
       - Deploy:
+          - how-to/set-up.md
+          - how-to/packages.md
           - how-to/one-machine.md
           - how-to/ansible.md
           - how-to/containers.md
-          - how-to/set-up.md
           - how-to/sites.md
           - how-to/enrollment.md
           - how-to/brokers.md
@@ -91,30 +92,37 @@ nav:
           - how-to/networks.md
           - how-to/timers.md
           - how-to/workers.md
-      - Train:
+      - Models:
           - how-to/models.md
           - how-to/tflite.md
           - how-to/object-detectors.md
           - how-to/convert.md
-          - how-to/backtest.md
-          - how-to/sensors.md
-          - how-to/data.md
-          - how-to/statistics.md
-          - how-to/forecasts.md
-          - how-to/python.md
-          - how-to/compare.md
-          - how-to/metrics.md
-          - how-to/tracking.md
-          - how-to/rounds.md
-          - how-to/mqtt.md
-          - how-to/participation.md
-          - how-to/tasks.md
-          - how-to/differential-privacy.md
-          - how-to/robust-aggregation.md
           - how-to/pytorch.md
           - how-to/pretrained.md
+          - how-to/forecasts.md
           - how-to/trainers.md
+      - Data:
+          - how-to/data.md
+          - how-to/statistics.md
+      - Sensors:
+          - how-to/sensors.md
+          - how-to/backtest.md
+      - Rounds:
+          - how-to/rounds.md
+          - how-to/python.md
+          - how-to/participation.md
+          - how-to/robust-aggregation.md
+          - how-to/metrics.md
+          - how-to/compare.md
+          - how-to/tracking.md
+          - how-to/tasks.md
+          - how-to/mqtt.md
           - how-to/functions.md
+      - Privacy:
+          - how-to/differential-privacy.md
+          - how-to/policy.md
+          - how-to/device-owner.md
+      - Applications:
           - how-to/applications.md
           - how-to/releases.md
           - how-to/export.md
@@ -125,13 +133,10 @@ nav:
           - how-to/drift.md
           - how-to/costs.md
           - how-to/members.md
-          - how-to/policy.md
-          - how-to/device-owner.md
           - how-to/keys.md
           - how-to/audit.md
           - how-to/backup.md
           - how-to/standby.md
-          - how-to/packages.md
           - how-to/upgrade.md
           - how-to/troubleshoot.md
       - Runbooks: runbooks/README.md
