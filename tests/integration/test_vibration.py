@@ -10,16 +10,11 @@ from fleetfed_testing.documents import ROOT, File, Reader, steps
 from fleetfed_testing.waiting import PATIENCE
 
 PAGE = ROOT / "docs" / "tutorials" / "vibration.md"
-SECOND_PART = "## Deploy a classifier"
+RARE_FAULT = Path(__file__).with_name("rare_fault.md")
 
 
-@pytest.mark.parametrize("part", [{"last": SECOND_PART}, {"first": SECOND_PART}])
-def test_each_part_of_the_tutorial_needs_at_most_40_lines_of_code(part: dict[str, str]) -> None:
-    lines = [
-        line
-        for step in steps(PAGE, **part)
-        for line in (step.text if isinstance(step, File) else step.line).splitlines()
-    ]
+def test_the_tutorial_needs_at_most_40_lines_of_code() -> None:
+    lines = [line for step in steps(PAGE) for line in (step.text if isinstance(step, File) else step.line).splitlines()]
     assert sum(bool(line.partition("#")[0].strip()) for line in lines) <= 40
 
 
@@ -29,7 +24,7 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
     # One command builds the model and runs all rounds.
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
+        output = "".join(reader.follow(step) for step in steps(PAGE))
     assert "Each device standardizes the inputs" in output
     assert "Warning" not in output
     assert re.search(r"Error [\d.]+ after 20 rounds", output)
@@ -46,7 +41,7 @@ def test_a_fault_that_one_of_20_machines_records_is_recognized_on_another(
 ) -> None:
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in (next(steps(PAGE)), *steps(PAGE, first=SECOND_PART)))
+        output = "".join(reader.follow(step) for step in (next(steps(PAGE)), *steps(RARE_FAULT)))
     assert (tmp_path / "plant/coordinator/validation.npz").exists(), "or no score would decide the release"
     before, after = map(int, re.findall(r"bearing: (\d+) of 100", output))
     assert before <= 5, output
