@@ -27,6 +27,7 @@ from fleetfed.shared.errors import FleetFedError, UnreadableStateError
 from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import DISK, lock_directory
 from fleetfed.shared.system.logs import MEMBER, in_task, make_thread
+from fleetfed.shared.system.state_directory import check_released
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.version import software_version
@@ -108,6 +109,7 @@ class DeviceProcess:
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
         with single_error(config.state), lock_directory(config.state):
+            check_released(config.state)
             caches.delete_unused(config)
             while True:
                 try:

@@ -32,11 +32,7 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
     """
     marked = _read_marker(directory / MARKER)
     found, version = marked or (FORMAT, VERSION)
-    if found < FIRST_RELEASED_FORMAT or (marked is None and _predates_marker(directory)):
-        raise StorageError(
-            f"cannot use the state directory {directory}: a build from before the first release wrote it, and FleetFed "
-            f"{VERSION} uses format {FORMAT}. Nothing was changed. Move it away, and set up the fleet again"
-        )
+    _reject_unreleased(directory, marked)
     if found != FORMAT:
         problem = other_format(f"the state directory {directory}, written by FleetFed {version},", found)
         if replaceable is None:
@@ -47,6 +43,20 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
             shutil.rmtree(path) if path.is_dir() else path.unlink()
     if marked != (FORMAT, VERSION):
         write_atomic(directory / MARKER, add_checksum(f"{FORMAT} {VERSION}\n".encode()), mode=0o600)
+
+
+def check_released(directory: Path) -> None:
+    """Raise `StorageError` if a state directory has a format that was never released. Change nothing."""
+    _reject_unreleased(directory, _read_marker(directory / MARKER))
+
+
+def _reject_unreleased(directory: Path, marked: tuple[int, str] | None) -> None:
+    is_unreleased = marked[0] < FIRST_RELEASED_FORMAT if marked else _predates_marker(directory)
+    if is_unreleased:
+        raise StorageError(
+            f"cannot use the state directory {directory}: a build from before the first release wrote it, and FleetFed "
+            f"{VERSION} uses format {FORMAT}. Nothing was changed. Move it away, and set up the fleet again"
+        )
 
 
 def _read_marker(path: Path) -> tuple[int, str] | None:
