@@ -26,7 +26,7 @@ COPY deploy/requirements /requirements
 # The parts of FleetFed that each role imports. They go into an image last, because they change most often.
 FROM runtime AS code
 # With OWNER/NAME, messages link to that repository's documentation site.
-ARG GITHUB_REPOSITORY
+ARG FLEETFED_REPOSITORY
 COPY . /src
 RUN sh /requirements/assemble wheel \
  && join="cli/__init__.py cli/__main__.py cli/exits.py cli/join" \

@@ -9,8 +9,8 @@ endif
 PYTHON311 ?= python3.11
 BIN := $(VENV)/bin
 LOCKED := --constraint deploy/requirements/constraints.txt
-# Creates the environment $(2) with the Python $(1). pip reads dependency groups since 25.1.
-create = $(1) -m venv $(2) && $(2)/bin/python -m pip install --quiet 'pip>=25.1'
+# Creates the environment $(2) with the Python $(1). The pip that comes with it may not read dependency groups.
+create = $(1) -m venv $(2) && $(2)/bin/python -m pip install --quiet $(LOCKED) --upgrade pip
 # Send one test at a time to each idle worker.
 PARALLEL := -n auto --maxschedchunk 1
 WITH_LONG := -m "not (slow or tensorflow or docker or emulated or torch or converters or wheel)"
@@ -61,9 +61,11 @@ test: $(VENV)/.test ## Run the default tests
 test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; needs Debian's mmdebstrap
 	tests/fresh.sh
 
-.PHONY: test-rest
-test-rest: $(VENV)/.dev ## Run the long tests, and the default ones that test-fresh skipped for lack of root or other programs
-	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) --skip-passed=runs/test-all/test-fresh.xml
+.PHONY: test-long test-rest
+test-long: $(VENV)/.dev ## Run the default tests, and the whole fleets and long searches that take seconds each
+	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) $(ARGS)
+test-rest: ## Right after test-fresh, run those of test-long that have not passed there
+	$(MAKE) test-long ARGS=--skip-passed=runs/test-all/test-fresh.xml
 
 .PHONY: coverage
 coverage: $(VENV)/.dev ## Run the default and the long tests, and report the branch coverage of the product

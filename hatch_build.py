@@ -7,7 +7,7 @@ hatchling never walks that directory: anywhere else it would follow them and lea
 The hook also provides `fleetfed/__init__.py`, which has no directory of its own in the sources.
 
 A wheel has no `docs/`, and a package index cannot follow relative links. So a release replaces both kinds of
-references with URLs. A build outside GitHub Actions has no site, and keeps the paths of its source tree.
+references with URLs. ``FLEETFED_REPOSITORY`` names its GitHub repository. Other builds keep the paths.
 """
 
 from __future__ import annotations
@@ -100,10 +100,10 @@ class ProjectUrls(MetadataHookInterface):
     """Fills ``urls`` and ``readme`` for the GitHub repository whose workflow builds the release."""
 
     def update(self, metadata: dict[str, Any]) -> None:
-        """Add the README and the URLs. A build outside GitHub Actions has no URLs."""
+        """Add the README and the URLs. Only a release has URLs."""
         readme = Path(self.root, "README.md").read_text("utf-8")
         metadata["readme"] = {"content-type": "text/markdown", "text": readme}
-        repository = os.environ.get("GITHUB_REPOSITORY")
+        repository = os.environ.get("FLEETFED_REPOSITORY")
         if not repository:
             return
         owner, name = repository.split("/")

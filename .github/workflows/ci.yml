@@ -46,4 +46,4 @@ jobs:
           cache-dependency-path: uv.lock
       - if: runner.os == 'Linux'
         run: sudo .ci/packages
-      - run: make test-rest PYTHON=python
+      - run: make test-long PYTHON=python

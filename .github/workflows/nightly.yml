@@ -54,7 +54,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: sudo .ci/packages
-      - run: make test-rest demo
+      - run: make test-long demo
 
   coverage:
     name: Branch coverage

@@ -7,9 +7,12 @@ on:
 permissions:
   contents: read
 
+env:
+  FLEETFED_REPOSITORY: ${{ github.repository }}
+
 jobs:
-  build:
-    name: Wheel and site
+  test:
+    name: Tests and site
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
@@ -20,15 +23,26 @@ jobs:
       - run: make check-tag
         env:
           TAG: ${{ github.ref_name }}
-      - run: make lint types test-rest test-wheel docs
-      - run: make wheel
-      - uses: actions/upload-artifact@v4
-        with:
-          name: dist
-          path: dist
+      - run: make lint types test-long docs
       - uses: actions/upload-pages-artifact@v4
         with:
           path: site
+
+  # A new machine, on which none of the tests' libraries has run.
+  build:
+    name: Wheel
+    needs: test
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make wheel
+      - uses: actions/upload-artifact@v4
+        with:
+          name: python
+          path: dist/python
 
   packages:
     name: Debian packages
@@ -43,7 +57,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes ./dist/amd64/*.deb && fleetfed --help
       - uses: actions/upload-artifact@v4
         with:
-          name: dist-packages
+          name: packages
           path: dist/*/*.deb
 
   images:
@@ -78,7 +92,7 @@ jobs:
           context: .
           target: ${{ matrix.target }}
           platforms: linux/amd64,linux/arm64
-          build-args: GITHUB_REPOSITORY=${{ github.repository }}
+          build-args: FLEETFED_REPOSITORY=${{ github.repository }}
           push: true
           tags: ${{ steps.names.outputs.tags }}
           labels: ${{ steps.names.outputs.labels }}
@@ -99,8 +113,11 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with:
-          pattern: dist*
-          merge-multiple: true
+          name: python
+          path: dist/python
+      - uses: actions/download-artifact@v5
+        with:
+          name: packages
           path: dist
       - run: make release-files
       - uses: actions/attest-build-provenance@v3
@@ -121,11 +138,9 @@ jobs:
     steps:
       - uses: actions/download-artifact@v5
         with:
-          name: dist
+          name: python
           path: dist
       - uses: pypa/gh-action-pypi-publish@release/v1
-        with:
-          packages-dir: dist/python
 
   site:
     name: Documentation site

@@ -25,7 +25,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 
 def build_wheel(out: Path) -> None:
-    release = os.environ | {"GITHUB_REPOSITORY": "Example/fleetfed"}
+    release = os.environ | {"FLEETFED_REPOSITORY": "Example/fleetfed"}
     run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", out, cwd=ROOT, **release)
     (sdist,) = out.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
