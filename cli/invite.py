@@ -81,12 +81,14 @@ def invite() -> None:
 
 
 @invite.command(
-    epilog=output.example("fleetfed invite device", "fleetfed invite device --site north --count 200 --expires 90d")
+    epilog=output.example("fleetfed invite device", "fleetfed invite device --site north --count 200 --valid-for 90d")
 )
 @click.option("--site", default="", help="The device's site.  [default: the only one]")
 @click.option("--owner", default="", help="Person or organization responsible for the device.  [default: the site]")
 @click.option("--count", type=click.IntRange(1, MAX_USES), default=1, help="Number of devices that may use the line.")
-@click.option("--expires", type=_lifetime, default="7d", show_default=True, metavar="DURATION", help="Validity.")
+@click.option(
+    "--valid-for", "expires", type=_lifetime, default="7d", show_default=True, metavar="DURATION", help="Validity."
+)
 @click.option("--id", "name", default="", help="Device ID, starting with d-.  [default: derived from the device's key]")
 @click.option(
     "--hub",

@@ -259,11 +259,10 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
     output.print_json({"file": file}) if as_json else print(f"Encrypted {file}. A lost passphrase cannot be recovered.")
 
 
-@click.command(epilog=output.example("fleetfed keys publish", "fleetfed keys publish --file b.bin"))
+@click.command(epilog=output.example("fleetfed keys publish", "fleetfed keys publish --out b.bin"))
 @operator_option("the metadata is sent to the coordinator")
 @click.option(
-    "--file",
-    "out",
+    "--out",
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the metadata to this file instead of sending it.",
 )

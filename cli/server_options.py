@@ -48,7 +48,11 @@ def hub_options(*, required: bool) -> Callable[[F], F]:
         click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
         click.option("--broker-port", type=_PORT, default=BROKER_PORT, show_default=True, help="Port of the broker."),
         click.option(
-            "--broker", default="", metavar="HOST[:PORT]", help="Use this existing broker instead of the hub's."
+            "--existing-broker",
+            "broker",
+            default="",
+            metavar="HOST[:PORT]",
+            help="Use this existing broker instead of the hub's.",
         ),
     )
 

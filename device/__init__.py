@@ -7,6 +7,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fleetfed.device.config import DeviceConfig
     from fleetfed.device.faas.function import TrainingFunction
     from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
     from fleetfed.device.serving.examples import Examples
@@ -43,6 +44,7 @@ __all__ = [
     "DataProblem",
     "Dataset",
     "DeclineReason",
+    "DeviceConfig",
     "Evaluated",
     "EvaluatingTrainer",
     "ExampleSource",
@@ -73,6 +75,7 @@ _MODULES = {
     "DataProblem": "shared.errors",
     "Dataset": "shared.data.dataset",
     "DeclineReason": "shared.wire.messages",
+    "DeviceConfig": "device.config",
     "Evaluated": "device.training.trainer",
     "EvaluatingTrainer": "device.training.trainer",
     "ExampleSource": "device.training.trainer",

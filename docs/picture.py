@@ -1,6 +1,6 @@
 """Takes the README's picture of the dashboard: a demo fleet in which one device hangs and another is quarantined.
 
-Needs Chromium and the extra `dev`; takes a minute. ``python docs/picture.py`` writes ``docs/images/dashboard.png``.
+Needs Chromium and `make dev`; takes a minute. ``python docs/picture.py`` writes ``docs/images/dashboard.png``.
 """
 
 from __future__ import annotations

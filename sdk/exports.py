@@ -4,7 +4,7 @@ This module and `fleetfed.device` are the whole public API. Any other module can
 """
 
 # The build installs this file as fleetfed/__init__.py, which devices import too: so it loads nothing before its use.
-import importlib
+import importlib.util
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -101,7 +101,11 @@ def _load(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    names = __all__
+    if importlib.util.find_spec("sqlalchemy") is None:
+        # `help` loads every listed name, and most need the extra that has this library.
+        names = [name for name in names if _MODULES[name] == "shared.errors"]
+    return sorted({*globals(), *names})
 
 
 # A type checker that sees `__getattr__` accepts every misspelled name.

@@ -106,7 +106,7 @@ def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]
         "its name": keyring.fleet == fleet.name,
         "--model": has_card and has_weights,
         "--hub or --port": network.hub == hub_url(fleet.hosts[0], fleet.port),
-        "--broker": broker is not None and other_broker == ("" if broker.id else broker.host),
+        "--existing-broker": broker is not None and other_broker == ("" if broker.id else broker.host),
         "--broker-port": broker is not None and broker.port == broker_port,
         "--site": not fleet.site or fleet.site in sites,
         f"--minimum-cohort (it has {policy.minimum_cohort})": policy.minimum_cohort == cohort,

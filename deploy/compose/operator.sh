@@ -16,7 +16,7 @@ hand_over coordinator
 
 echo "Waiting for the hub and the coordinator."
 until fleetfed round status --timeout 120 >/dev/null; do sleep 2; done
-[ -s devices.invitation ] || fleetfed invite device --hub hub --count 3 --expires 365d >devices.invitation
+[ -s devices.invitation ] || fleetfed invite device --hub hub --count 3 --valid-for 365d >devices.invitation
 hand_over devices
 
 exec fleetfed dashboard --all-interfaces --port "$DASHBOARD_PORT"

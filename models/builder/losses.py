@@ -6,7 +6,7 @@ it ends in a softmax or a sigmoid. The task follows from the loss, and from exam
 - A cross-entropy over classes, or a softmax at the end: classification. Targets are class indices.
 - A binary cross-entropy or a hinge loss: classification into two classes for a single output, else several labels.
 - Any other loss of Keras, or targets with fractions: regression. Targets have the shape of the output.
-- The task ``forecast``: a regression whose targets are later rows of the input.
+- The objective ``forecast``: a regression whose targets are later rows of the input.
 - A custom loss: targets are numbers in any shape.
 - An output with the shape of the only input is an autoencoder if the data has no target for it.
 """

@@ -119,7 +119,7 @@ class Report:
         device_model_sha256: hash of each device's final model file.
         seconds: duration of the whole run, including set-up and stop.
         setup_seconds: seconds until the first round opened.
-        privacy: value of `privacy.Level`.
+        mode: value of `privacy.Level`.
         who_learned_what: description of who could read what.
         comparison: the run and its baselines. The file has it only with ``--compare``.
     """
@@ -156,7 +156,7 @@ class Report:
     rejected: dict[str, int]
     seconds: float
     setup_seconds: float
-    privacy: str = "plain"
+    mode: str = "plain"
     who_learned_what: str = ""
     wire_by_round: list[dict[str, Any]] = field(default_factory=list)
     comparison: Comparison | None = None

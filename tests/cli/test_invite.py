@@ -31,7 +31,7 @@ def acl(hub: JoinedHub, site: str = "_") -> str:
         "--model nothing.tflite",
         "--site No!",
         "--hub https://hub",
-        "--broker a:b",
+        "--existing-broker a:b",
         "--out /dev/null/x",
         "--here",
         "--data x",
@@ -71,7 +71,7 @@ def test_invalid_commands_get_a_remedy_and_change_nothing(hub: JoinedHub) -> Non
     before = hub.run("members"), hub.run("invite list")
     for line, words in {
         "invite device --site nort": "Sites: main",
-        "invite device --expires 1y": "such as 30m",
+        "invite device --valid-for 1y": "such as 30m",
         "invite device --id g-7": "must start with",
         "invite device --id d-1 --count 2": "--count",
         "invite device --spent many": "number of rounds",

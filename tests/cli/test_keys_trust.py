@@ -93,7 +93,7 @@ def test_keys_status_table_shows_every_role(keys: Path, capsys: pytest.CaptureFi
 def test_publish_with_file_option_writes_the_trust_bundle(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert call(capsys, "keys", "publish", "--file", tmp_path / "bundle.bin", "--dir", keys)[0] == 0
+    assert call(capsys, "keys", "publish", "--out", tmp_path / "bundle.bin", "--dir", keys)[0] == 0
     assert (tmp_path / "bundle.bin").read_bytes() == Owners(keys / "trust").bundle()
     code, answer = call(capsys, "keys", "publish", "--dir", keys)
     assert (code, answer["error"]) == (2, "config")
@@ -144,7 +144,9 @@ def contents(keys: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in keys.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize("line", ["renew root", "renew targets", "rotate root", "policy set minimum_cohort=9"])
+@pytest.mark.parametrize(
+    "line", ["renew-metadata root", "renew-metadata targets", "rotate root", "policy set minimum_cohort=9"]
+)
 def test_unsigned_change_stays_staged_after_retry_and_renewal(
     keys: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
@@ -174,7 +176,7 @@ def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "renew targets --key missing.key",
+        "renew-metadata targets --key missing.key",
         "rotate root --key missing.key",
         "policy set minimum_cohort=9 --config missing.toml",
         "revoke operator --config missing.toml",

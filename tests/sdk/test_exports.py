@@ -83,7 +83,7 @@ def test_guides_and_examples_import_only_public_names() -> None:
 
 
 def test_a_name_whose_library_is_missing_names_the_extra() -> None:
-    code = "import sys, fleetfed; sys.modules['sqlalchemy'] = None; fleetfed.ConfigError; fleetfed.simulate"
+    code = "import sys, fleetfed; sys.modules['sqlalchemy'] = None; help(fleetfed); fleetfed.simulate"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert re.search(r"fleetfed.simulate needs sqlalchemy\S*: pip install 'fleetfed\[coordinator\]'$", done.stderr)
 

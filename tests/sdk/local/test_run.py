@@ -79,7 +79,7 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
     assert set(report["device_model_sha256"].values()) == {report["model_sha256"]}
     # Masked words do not compress: two bytes for each parameter, less once four bits are enough.
     assert 0 < report["update_bytes_mean"] < 4 * report["parameters"] / 2
-    assert report["privacy"] == "secure"
+    assert report["mode"] == "secure"
     assert "sums of 3 devices" in report["who_learned_what"]
     assert 0 < report["wire_bytes_up"] < report["wire_bytes_down"]
     assert 0 < report["overhead_seconds_per_round_median"] < report["seconds_per_round_median"]

@@ -5,7 +5,7 @@
     tasks_from: join
   vars:
     common_service: device
-    common_invite: [device, --id, "{{ device_id }}", --site, "{{ device_site }}", --owner, "{{ device_owner }}", --expires, 1h]
+    common_invite: [device, --id, "{{ device_id }}", --site, "{{ device_site }}", --owner, "{{ device_owner }}", --valid-for, 1h]
     common_id: "{{ device_id }}"
     common_is_first: "{{ not common_record }}"
     common_options: "{{ ['--replace'] + device_join_arguments if common_is_new else [] }}"

@@ -1,4 +1,4 @@
-"""The enrollment register: registers of earlier versions are taken over, later ones are rejected."""
+"""The enrollment register and its file."""
 
 from __future__ import annotations
 

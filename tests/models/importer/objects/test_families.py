@@ -115,7 +115,7 @@ def test_card_with_a_filter_that_the_original_lacks_is_not_written_back() -> Non
         ("LOGISTIC", {}, "--train-class"),
         ("LOGISTIC", {"train_classes": ["person"]}, "no classes 'person'.*--label-file"),
         ("LOGISTIC", {"train_classes": ["3"]}, "from 0 to 2"),
-        ("LOGISTIC", {"add_classes": 1}, "classes and task are fixed"),
+        ("LOGISTIC", {"add_classes": 1}, "classes and objective are fixed"),
         ("LOGISTIC", {"examples": PICTURES}, "Add --rehearse"),
         ("SOFTMAX", {"train_classes": ["0"]}, "SSD, but without sigmoid"),
     ],
