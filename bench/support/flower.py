@@ -4,26 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-from bench import ROOT
+from bench.support.environments import install
 
 REQUIREMENT = "flwr==1.42.*"
-ENVIRONMENT = ROOT / ".venv-flower"
-RECORDED = "recorded in November 2026 on a two-core x86-64 machine"
-"""The origin of Flower's figures that no script measures."""
 
 
 def run_with_flower(script: str, *arguments: object) -> dict[str, Any]:
     """Run a script of this directory, and return its last line of output as JSON. The first call installs Flower."""
-    python, installed = ENVIRONMENT / "bin" / "python", ENVIRONMENT / REQUIREMENT
-    if not installed.exists():
-        print(f"installing {REQUIREMENT} from PyPI in {ENVIRONMENT}", file=sys.stderr)
-        subprocess.run([sys.executable, "-m", "venv", "--clear", ENVIRONMENT], check=True)
-        subprocess.run([python, "-m", "pip", "install", "--quiet", REQUIREMENT], check=True)
-        installed.touch()
+    python = install("flower", REQUIREMENT) / "bin" / "python"
     command = [*map(str, (python, Path(__file__).with_name(script), *arguments))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -16,12 +16,9 @@ import argparse
 import dataclasses
 import hashlib
 import json
-import selectors
-import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -32,67 +29,17 @@ from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 
-from bench.support.flower import RECORDED
+from bench.support.counting_proxy import CountingProxy
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.models import zoo
 from fleetfed.shared.trust.certificates import Role
 
 TARGET_MB = 0.5
-FLOWER_MB = 32.6
 DEFAULT_KEEPALIVE = 60
 _TELLINGS = 24
 _HEADERS = 40
 _DAY = 86_400
-
-
-class CountingProxy:
-    """Passes one TCP connection after another on to ``port`` and counts bytes and segments."""
-
-    def __init__(self, port: int) -> None:
-        self._port = port
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listener.getsockname()[1]
-        self.up = self.down = self.segments = self.connections = 0
-        self.times: list[float] = []
-        threading.Thread(target=self._accept, name="proxy", daemon=True).start()
-
-    def counts(self) -> tuple[int, int, int]:
-        """Bytes up, bytes down, segments that carried them."""
-        return self.up, self.down, self.segments
-
-    def _accept(self) -> None:
-        while True:
-            client, _ = self._listener.accept()
-            self.connections += 1
-            threading.Thread(target=self._carry, args=(client,), daemon=True).start()
-
-    def _carry(self, client: socket.socket) -> None:
-        with (
-            client,
-            socket.create_connection(("127.0.0.1", self._port)) as broker,
-            selectors.DefaultSelector() as ready,
-        ):
-            for each in (client, broker):
-                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            ready.register(client, selectors.EVENT_READ, broker)
-            ready.register(broker, selectors.EVENT_READ, client)
-            while True:
-                for key, _ in ready.select():
-                    source: Any = key.fileobj
-                    try:
-                        data = source.recv(65536)
-                    except ConnectionResetError:
-                        return
-                    if not data:
-                        return
-                    if source is client:
-                        self.up += len(data)
-                    else:
-                        self.down += len(data)
-                    self.segments += -(-len(data) // 1448)
-                    self.times.append(time.monotonic())
-                    key.data.sendall(data)
 
 
 def measure(directory: Path, *, keepalive: int, pings: int) -> dict[str, Any]:
@@ -185,7 +132,6 @@ def main() -> int:
         print(f"  one telling                  {result['bytes_per_telling']:6d} bytes, {_TELLINGS} a day")
         print(f"  per day at keep-alive {DEFAULT_KEEPALIVE} s  {result['mb_per_day']:6.3f} MB  (target {TARGET_MB} MB)")
         print(f"  with TCP and IP headers      {result['mb_per_day_with_headers']:6.3f} MB")
-        print(f"  Flower 1.42 idle client      {FLOWER_MB:6.1f} MB  ({RECORDED})")
     return 0 if result["met"] else 1
 
 

@@ -32,7 +32,6 @@ from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 
-from bench.support.flower import RECORDED
 from bench.support.process_usage import children, memory_mb, pss_alone_mb
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -61,10 +60,6 @@ def batches():
     for _ in range(1000):
         yield rng.random((1000, 8, 8, 1), "float32"), rng.integers(0, 10, 1000)
 """
-ANCHORS = (
-    ("Flower 1.42 client, 1,000,000 float32 in a NumPy vector, no training", "222 MB"),
-    ("Flower 1.42 idle client, two processes", "262 MB"),
-)
 
 
 def write_large_data(directory: Path, kind: str) -> str:
@@ -266,8 +261,6 @@ def main() -> int:
         ):
             print(f"  {label:28} {result[key]:6.1f} {unit}" + (f"   (limit {LIMITS[key]})" if key in LIMITS else ""))
         print("    " + ", ".join(f"{kind} {peak}" for kind, peak in result["data_peaks_mib"].items()))
-        for name, value in ANCHORS:
-            print(f"  {name}: {value} ({RECORDED})")
     return 0 if result["met"] else 1
 
 

@@ -1,0 +1,1 @@
+"""Run one job on FleetFed and on Flower, and measure both with the same instruments."""

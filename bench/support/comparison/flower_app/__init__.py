@@ -1,0 +1,1 @@
+"""The job as a Flower app. It runs in Flower's environments, so it imports nothing from FleetFed."""
