@@ -196,9 +196,9 @@ def with_default_scaling(built: BuiltModel) -> BuiltModel:
 
 def scaling_advice(card: ModelCard) -> str:
     """Return a note for a possible detector of rows or windows that lacks `scaled_on_device`; else an empty string."""
-    first = card.inputs[0]
     if not card.is_detector or card.scales_on_device:
         return ""
+    first = card.inputs[0]
     remedy = "For a detector, use `fleetfed model build --standardize device`"
     if first.std:
         return f"the fleet's statistics hide faults if machines differ. {remedy}"
