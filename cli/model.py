@@ -157,9 +157,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     type=click.Choice(["float32", "float16", "int8"]),
     help="Data type of frozen weights. Smaller types shrink the first download.  [default: float32]",
 )
-@click.option(
-    "--gradient-clipping", "clip", is_flag=True, help="Build in support for gradient clipping (training.clip_norm)."
-)
+@click.option("--gradient-clipping", is_flag=True, help="Build in support for gradient clipping (training.clip_norm).")
 @click.option(
     "--columns",
     default="",
@@ -199,6 +197,7 @@ def build(
         if not as_json:
             click.echo(line, err=True)
 
+    options["clip"] = options.pop("gradient_clipping")
     options["columns"] = [each.strip() for each in options["columns"].split(",") if options["columns"]]
     given = {name: value for name, value in options.items() if value}
     is_on_device = given.get("standardize") == Path(ON_DEVICE)

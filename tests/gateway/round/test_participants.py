@@ -35,7 +35,7 @@ def test_an_absent_member_is_invited_but_not_awaited_and_its_answer_counts() -> 
 def test_absent_member_that_returns_is_counted_once_and_restarts_no_training_time() -> None:
     participants = Participants(attendance_without("d-3"), present=set(), away={"d-3": True})
     participants.record_presence("d-3", MemberState.READY, "", 7)
-    assert (participants.tally, participants.last_start) == (Tally(away=1, occasional=1, present=1), 0)
+    assert (participants.tally, participants.last_start) == (Tally(returning=1, occasional=1, present=1), 0)
 
 
 def test_members_that_are_not_invited_or_never_appear_get_no_record() -> None:

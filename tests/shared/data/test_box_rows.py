@@ -49,7 +49,7 @@ def test_targets_of_another_form_are_rejected(y: Any) -> None:
 def test_boxes_of_untrained_classes_are_noted() -> None:
     assert "not trained ('green')" in read((X, Y)).notes[0]
     assert "will unlearn 'red', 'blue'" in read((X, [[(1, 0.5, 0.5, 0.2, 0.2)]] * 12)).notes[0]
-    assert not read((X, [[]] * 12)).notes
+    assert "only on false alarms" in read((X, [[]] * 12)).notes[0]
 
 
 def test_partition_of_an_export_equals_that_of_its_lists(tmp_path: Path) -> None:

@@ -93,7 +93,8 @@ def plain_rounds(**settings: Any) -> RoundConfig:
 
 def round_config(*, mode: str = Mode.SECURE, **settings: Any) -> RoundConfig:
     """Return round settings, with those of ``selection`` and ``aggregation`` given as keyword arguments."""
-    table, kind = nest(settings), SecureConfig if mode == Mode.SECURE else PlainConfig
+    built = {"training": settings.pop("training")} if "training" in settings else {}
+    table, kind = nest(settings) | built, SecureConfig if mode == Mode.SECURE else PlainConfig
     selection, aggregation = SelectionConfig(**table.pop("selection", {})), kind(**table.pop("aggregation", {}))
     return RoundConfig(selection=selection, aggregation=aggregation, **table)
 

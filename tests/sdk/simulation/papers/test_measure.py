@@ -47,9 +47,9 @@ def test_a_row_without_a_mode_uses_secure_aggregation(tmp_path: Path) -> None:
 
 
 def test_central_training_beats_the_fleet_which_beats_each_device_alone(tmp_path: Path) -> None:
-    data = FleetExamples(partition(X[:600], Y[:600], devices=5, by="shards"), (X[600:900], Y[600:900]))
+    data = FleetExamples(partition(X[:200], Y[:200], devices=5, by="shards"), (X[200:], Y[200:]))
     table = replace(TABLE, baselines=True)
-    rows, _ = measure(tmp_path, table, data=data, rounds=8, epochs=2, optimizer="adam", learning_rate=0.001)
+    rows, _ = measure(tmp_path, table, data=data, rounds=15, epochs=3, optimizer="adam", learning_rate=0.001)
     federated, central, alone = (row.accuracy[-1] for row in rows.values())
     assert alone < federated < central
 
