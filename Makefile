@@ -13,7 +13,7 @@ LOCKED := --constraint deploy/requirements/constraints.txt
 create = $(1) -m venv $(2) && $(2)/bin/python -m pip install --quiet $(LOCKED) --upgrade pip
 # Send one test at a time to each idle worker.
 PARALLEL := -n auto --maxschedchunk 1
-WITH_LONG := -m "not (slow or tensorflow or docker or emulated or torch or converters or wheel)"
+QUICK := -m "not (long or slow or tensorflow or docker or emulated or torch or converters or wheel)"
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -55,7 +55,7 @@ dev: $(VENV)/.dev ## Set up .venv for development
 
 .PHONY: test
 test: $(VENV)/.test ## Run the default tests
-	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
+	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) $(ARGS)
 
 .PHONY: test-fresh
 test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; needs Debian's mmdebstrap
@@ -63,14 +63,14 @@ test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; ne
 
 .PHONY: test-long test-rest
 test-long: $(VENV)/.dev ## Run the default tests, and the whole fleets and long searches that take seconds each
-	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) $(ARGS)
+	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
 test-rest: ## Right after test-fresh, run those of test-long that have not passed there
 	$(MAKE) test-long ARGS=--skip-passed=runs/test-all/test-fresh.xml
 
 .PHONY: coverage
 coverage: $(VENV)/.dev ## Run the default and the long tests, and report the branch coverage of the product
 	@mkdir -p runs/coverage
-	$(BIN)/python -m pytest $(PARALLEL) $(WITH_LONG) --cov --cov-report term --cov-report html:runs/coverage/html
+	$(BIN)/python -m pytest $(PARALLEL) --cov --cov-report term --cov-report html:runs/coverage/html
 
 .PHONY: docs
 docs: $(VENV)/.dev ## Build the documentation site in site/; ARGS=serve shows it while you edit

@@ -107,6 +107,7 @@ async def test_client_without_subscriptions_receives_no_messages(
 
 
 @pytest.mark.parametrize("count", [100, 1500])
+@pytest.mark.long
 async def test_messages_are_queued_for_an_offline_persistent_session(
     probed: Running, topic: str, name: str, other: str, count: int
 ) -> None:
@@ -191,6 +192,7 @@ async def test_session_takeover_closes_the_old_connection_and_sends_its_will(
     await watcher.disconnect()
 
 
+@pytest.mark.long
 async def test_wildcard_subscription_receives_thousands_of_retained_messages(
     probed: Running, topic: str, name: str, other: str
 ) -> None:

@@ -17,6 +17,7 @@ def log(tmp_path, monkeypatch) -> Path:
     return write_log(tmp_path / "pump.csv", values, [""] * 600 + ["=<b>valve"] * 100 + [""] * 200)
 
 
+@pytest.mark.long
 def test_one_file_gives_a_description_a_table_and_a_page_and_a_second_run_keeps_them(log, capsys) -> None:
     code, first = call(capsys, "backtest", log)
     assert code == 0
@@ -49,6 +50,7 @@ def test_model_check_of_a_description_with_a_log_names_the_backtest(log, capsys)
 
 
 @pytest.mark.parametrize(("kind", "baseline"), [("classifier", "most frequent"), ("forecaster", "last value")])
+@pytest.mark.long
 def test_two_machines_are_compared_with_each_alone_and_a_baseline(tmp_path, capsys, kind, baseline) -> None:
     for seed in (1, 2):
         write_log(tmp_path / f"logs/{seed}.csv", rows(300, seed=seed), [""] * 200 + ["normal"] * 80 + ["worn"] * 20)

@@ -27,6 +27,7 @@ from fleetfed.shared.wire.messages import Command
         ("fleet show a", Command.FLEET_SHOW, {"id": "a"}, "labels class pi5"),
     ],
 )
+@pytest.mark.long
 async def test_a_query_prints_the_reply_unchanged_as_json(
     shell: Shell, world: World, line: str, command: Command, arguments: dict[str, Any], text: str
 ) -> None:

@@ -62,6 +62,7 @@ def test_the_trainable_file_is_copied_byte_for_byte(directory):
         assert (directory / f"copy.{end}").read_bytes() == (directory / "models" / f"digits.{end}").read_bytes()
 
 
+@pytest.mark.long
 def test_export_with_after_option_writes_a_small_matching_patch(directory, capsys):
     assert export("first.tflite") == 0
     model, card = (
@@ -86,6 +87,7 @@ def test_export_with_after_option_writes_a_small_matching_patch(directory, capsy
     assert "not an earlier export of this model" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_export_of_weights_only_model_fails_and_suggests_trainable(directory, capsys):
     np.savez("weights.npz", kernel=np.ones((4, 3), np.float32))
     assert run(["model", "build", "weights.npz", "--name", "prices"]) == 0

@@ -24,6 +24,7 @@ async def test_a_quarantine_is_added_listed_and_lifted(shell: Shell) -> None:
     ("options", "matches"),
     [("--label class=pi5", 3), ("--label class=pi3", 0), ("--state lost", 0), ("--site north", 3), ("--site south", 0)],
 )
+@pytest.mark.long
 async def test_fleet_devices_lists_only_devices_matching_the_filters(shell: Shell, options: str, matches: int) -> None:
     shown = await shell(f"fleet devices {options}")
     assert shown.count("north ready") == matches

@@ -149,6 +149,7 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     assert "d-1" not in acl(hub)
 
 
+@pytest.mark.long
 def test_invitation_is_canceled_alone_or_revoked_with_its_devices_wherever_they_have_moved(hub: JoinedHub) -> None:
     leaked, other = hub.run("invite device --count 3"), hub.invite()
     for name, line in {"a": leaked["invitation"], "b": leaked["invitation"], "c": other}.items():

@@ -25,6 +25,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.copy(DIGITS_INT8, "deployed.tflite")
 
 
+@pytest.mark.long
 def test_model_is_built_exported_and_given_another_class_with_its_description(capsys) -> None:
     names = [f"--class-name=d{each}" for each in range(10)]
     code, said = call(capsys, "model", "build", "deployed.tflite", "--input-unit", "ink", *names)
@@ -44,6 +45,7 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     assert "its .card file is missing" in call(capsys, "model", "build", "models/more.tflite")[1]["detail"]
 
 
+@pytest.mark.long
 def test_build_and_init_warn_about_a_detector_until_devices_standardize_its_input(capsys) -> None:
     Path("detector.tflite").write_bytes(encode(perceptron(6, 6).model))
     for options, expected in (([], True), (["--standardize=device"], False)):
@@ -53,6 +55,7 @@ def test_build_and_init_warn_about_a_detector_until_devices_standardize_its_inpu
         assert ("takes raw values" in capsys.readouterr().err) == expected
 
 
+@pytest.mark.long
 def test_build_never_overwrites_the_original(capsys) -> None:
     code, said = call(capsys, "model", "build", "deployed.tflite", "--out", ".")
     assert (code, "would overwrite deployed.tflite" in said["detail"]) == (2, True)
@@ -65,6 +68,7 @@ def test_simulate_never_overwrites_the_original(capsys) -> None:
     assert "would overwrite deployed.tflite" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_saving_a_run_never_overwrites_the_original() -> None:
     imported = fleetfed.build("deployed.tflite")
     with pytest.raises(ConfigError, match="would overwrite deployed"):
@@ -73,6 +77,7 @@ def test_saving_a_run_never_overwrites_the_original() -> None:
     assert imported.save(imported.save("other.tflite")).read_bytes() == imported.model
 
 
+@pytest.mark.long
 def test_check_lists_the_problem_of_an_ordinary_file(capsys) -> None:
     Path("detector.tflite").write_bytes(encode(with_custom_operator(perceptron(6, 4), "Decode").model))
     code, said = call(capsys, "model", "check", "detector.tflite")
@@ -89,11 +94,13 @@ def test_options_for_the_other_kind_of_model_are_rejected(capsys) -> None:
         fleetfed.build("net.keras", classes=3)
 
 
+@pytest.mark.long
 def test_python_api_imports_a_file_and_warns_with_the_choices() -> None:
     with pytest.warns(UserWarning, match=r"(?s)deployed.tflite was imported.*Batch normalization is restored"):
         fleetfed.build("deployed.tflite", examples=digits(0, 64)[0])
 
 
+@pytest.mark.long
 def test_validation_set_shows_that_a_first_model_without_a_softmax_is_a_classifier() -> None:
     Path("logits.tflite").write_bytes(encode(perceptron(6, 4).model))
     np.savez("validation.npz", x=np.zeros((8, 6), np.float32), y=np.arange(8) % 4)

@@ -87,6 +87,7 @@ def test_a_new_hub_learns_the_name_from_a_renewal(tmp_path: Path) -> None:
     fleet.enroller.close()
 
 
+@pytest.mark.long
 def test_ids_win_and_an_ambiguous_name_changes_nothing(hub: JoinedHub) -> None:
     first = join(hub, "a", "--hardware till-17")["id"]
     second = join(hub, "b", "--hardware TILL-17")["id"]
@@ -122,6 +123,7 @@ def till(hub: JoinedHub, world: World, shell: Shell, monkeypatch: pytest.MonkeyP
     return device
 
 
+@pytest.mark.long
 async def test_fleet_commands_use_a_name_until_the_withdrawal(till: str, shell: Shell) -> None:
     assert f"{till} is quarantined" in await shell("fleet quarantine till-17")
     for line in ("fleet devices --search TILL", "fleet quarantine", "fleet show north", "release list"):

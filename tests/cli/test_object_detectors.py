@@ -26,6 +26,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.long
 def test_check_draws_a_label_at_its_place_into_a_new_file_and_accepts_a_low_score(capsys) -> None:
     write_files(Path(), pictures=1)
     write_export(Path("own"), squares(1)[0], np.array([[[0, 0.75, 0.25, 0.25, 0.25]]]), names="")
@@ -39,6 +40,7 @@ def test_check_draws_a_label_at_its_place_into_a_new_file_and_accepts_a_low_scor
         assert drawn.getpixel((300, 120)) == drawn.getpixel((360, 180)) == (0, 255, 0)
 
 
+@pytest.mark.long
 def test_export_gives_three_scores_for_each_of_three_files(capsys) -> None:
     write_export(Path("test"), *squares(10))
     assert run(["model", "export", str(model("yolo").save(Path())), "--data=test", "--out=new.tflite", "--json"]) == 0
@@ -46,6 +48,7 @@ def test_export_gives_three_scores_for_each_of_three_files(capsys) -> None:
     assert [(row["metric"], *row["others"]) for row in rows] == [("ap50", "precision", "recall")] * 3
 
 
+@pytest.mark.long
 def test_export_reports_the_pictures_that_it_skips(capsys) -> None:
     (write_export(Path("test"), *squares(10)) / "labels/000.txt").unlink()
     assert run(["model", "export", str(model().save(Path())), "--data=test", "--out=new.tflite"]) == 0

@@ -21,6 +21,7 @@ from fleetfed.cli import output
     rows=st.lists(st.tuples(*[st.text("ab c-", max_size=40)] * 3, st.integers(0, 10**9)), min_size=1, max_size=5),
     width=st.integers(60, 200),
 )
+@pytest.mark.long
 def test_table_fits_the_terminal_by_dropping_only_optional_columns(rows: list[tuple[object, ...]], width: int) -> None:
     screen = Console(width=width, file=io.StringIO(), record=True)
     screen.print(output.grid(("id", "text", "spare", "number>"), rows, width=width, spare=("spare",)))

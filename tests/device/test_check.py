@@ -72,6 +72,7 @@ def trial(directory: Path, capfd: pytest.CaptureFixture[str]) -> dict[str, str]:
     return dict(json.loads(capfd.readouterr().out)["default"])
 
 
+@pytest.mark.long
 def test_trial_reports_only_the_checks_that_could_run(
     directory: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,6 +88,7 @@ def test_trial_reports_only_the_checks_that_could_run(
     assert "no TFLite runtime" in problem
 
 
+@pytest.mark.long
 def test_trial_reports_the_error_of_a_trainer_that_also_prints(
     directory: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -195,6 +195,7 @@ def whole_run(directory: Path, *commands: str, forbidden: tuple[str, ...], work:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.long
 def test_device_run_imports_no_forbidden_modules(directory: Path) -> None:
     """A whole run: start, train on a model that is there, stop; then look at what was imported."""
     install_model(directory)
@@ -202,6 +203,7 @@ def test_device_run_imports_no_forbidden_modules(directory: Path) -> None:
     whole_run(directory, "check", "run", forbidden=FORBIDDEN, work=runtime)
 
 
+@pytest.mark.long
 def test_plain_round_imports_no_modules_of_other_modes(directory: Path) -> None:
     """Start with a model, find no broker, stop; make what a plain round asks for."""
     manifest, card = install_model(directory)

@@ -60,6 +60,7 @@ def subject(tmp_path: Path) -> Subject:
     return Subject(task="camera", config=settings, card=model.card, file=tmp_path / "model.tflite")
 
 
+@pytest.mark.long
 def test_trial_of_a_paused_private_device_passes_and_runs_no_hook_and_changes_no_file(directory: Path) -> None:
     install_model(directory)
     hooks = f'release.on_model = "touch {directory}/told"\nready.command = "touch {directory}/asked"\n'
@@ -80,6 +81,7 @@ def test_dry_runs_pass_for_a_tiny_model_without_a_graph(subject: Subject) -> Non
     try_patching(tiny)
 
 
+@pytest.mark.long
 def test_custom_trainer_works_on_a_copy_of_its_state(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install_model(directory)
     (directory / "counting.py").write_text(COUNTING_TRAINER)
@@ -92,6 +94,7 @@ def test_custom_trainer_works_on_a_copy_of_its_state(directory: Path, monkeypatc
 
 
 @pytest.mark.parametrize(("job", "work"), [("training", "Train"), ("serving", "Measure")])
+@pytest.mark.long
 def test_fault_in_the_training_process_fails_only_its_job(
     directory: Path, monkeypatch: pytest.MonkeyPatch, job: str, work: str
 ) -> None:
@@ -153,6 +156,7 @@ def test_dry_run_finds_a_protection_that_silently_does_nothing(
 @pytest.mark.parametrize(
     "kind", ["detector", "", *(pytest.param(each, marks=pytest.mark.slow) for each in ("forecaster", "classifier"))]
 )
+@pytest.mark.long
 def test_sensor_jobs_pass_without_readings_and_without_the_owners_broker(tmp_path: Path, kind: str) -> None:
     if kind:
         install_model(tmp_path, pumps.model(kind))
@@ -174,6 +178,7 @@ def test_sensor_jobs_pass_without_readings_and_without_the_owners_broker(tmp_pat
         ("shared.data.readings.store", "ReadingStore.write = lambda *_: None", "stored 0 of"),
     ],
 )
+@pytest.mark.long
 def test_dry_run_fails_if_readings_are_not_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, line: str, says: str
 ) -> None:
@@ -186,6 +191,7 @@ def test_dry_run_fails_if_readings_are_not_stored(
     ("line", "says"),
     [(f"Monitor._begin_alarm = {BROKEN}", "broken on purpose"), ("Monitor._threshold = lambda *_: 1e30", "no alarm")],
 )
+@pytest.mark.long
 def test_dry_run_fails_if_a_fault_raises_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, says: str
 ) -> None:

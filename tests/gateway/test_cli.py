@@ -157,6 +157,7 @@ async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
 
 
 @pytest.mark.needs("mosquitto")
+@pytest.mark.long
 async def test_gateway_is_too_old_while_its_trust_file_has_an_unknown_field(world: tuple[Everybody, Path]) -> None:
     everybody, config = world
     fleet, path = SignedFleet(policy=UNRESTRICTED, now=unix_ms()), config.parent / "state/trust.bin"

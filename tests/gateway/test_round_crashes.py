@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from fleetfed_testing.round_events import (
     FLEET,
     HASH,
@@ -158,6 +159,7 @@ def sensible(events: list[Any]) -> list[Any]:
 @given(
     st.sampled_from([PLAN, MASKED]), st.lists(st.sampled_from(EVENTS), max_size=40), st.randoms(use_true_random=False)
 )
+@pytest.mark.long
 def test_members_and_sum_are_unaffected_by_reordering_duplicates_and_crashes(
     plan: Plan, events: list[Any], random: Any
 ) -> None:

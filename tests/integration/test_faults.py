@@ -72,6 +72,7 @@ async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_
         await assert_counted_once(fleet, 4)
 
 
+@pytest.mark.long
 async def test_round_completes_after_all_processes_are_killed_at_once(tmp_path: Path) -> None:
     async with running(tmp_path, devices=5) as fleet:
         fleet.hold("d-03")

@@ -47,6 +47,7 @@ class Boosted(Fit):
 
 
 @pytest.mark.parametrize("name", ["rare_10", *SHORT, *(pytest.param(each, marks=pytest.mark.slow) for each in LONG)])
+@pytest.mark.long
 def test_default_settings_learn_as_much_as_float32_fedavg(name: str) -> None:
     exact, task = control(task_of(name, 10 if name in SHORT else 0))
     assert learns_less(task, task.score(task.first), [exact])
@@ -61,6 +62,7 @@ def test_first_round_of_fine_tuning_is_resolved() -> None:
     assert fleet(task)[0] == pytest.approx(exact, rel=0.02)
 
 
+@pytest.mark.long
 def test_sketch_whose_noise_costs_progress_grows_and_says_so() -> None:
     exact, task = control(regression(default_rng(1), 64, 800, rounds=12))
     score, run = fleet(task)
@@ -81,6 +83,7 @@ def test_run_remembers_a_limit_of_its_early_rounds() -> None:
     assert "largest_step" in str(run.warnings)
 
 
+@pytest.mark.long
 def test_explicit_update_bytes_are_never_exceeded_and_the_damped_steps_learn() -> None:
     task = regression(default_rng(1), 64, 400, rate=0.01, rounds=12)
     score, run = fleet(task, update_bytes=5000)
@@ -92,6 +95,7 @@ def test_explicit_update_bytes_are_never_exceeded_and_the_damped_steps_learn() -
 @pytest.mark.parametrize(
     ("name", "cap", "warns"), [("unequal", 1000, True), ("unequal", 3000, False), ("non_iid", 10, False)]
 )
+@pytest.mark.long
 def test_weight_cap_is_reported_only_if_it_changes_the_mean(name: str, cap: int, warns: bool) -> None:
     assert ("weight_cap" in str(fleet(task_of(name, 5), weight_cap=cap)[1].warnings)) == warns
 

@@ -59,6 +59,7 @@ def data(name: str, path: Path) -> Path:
         ("labels", Metric.ACCURACY, 0.9),
     ],
 )
+@pytest.mark.long
 def test_a_fleet_learns_each_task(name: str, metric: Metric, target: float, tmp_path: Path) -> None:
     source = model(name)
     x, y = load(DataConfig(path=data(name, tmp_path / "all.npz")), source.card).batch(np.arange(600))

@@ -60,6 +60,7 @@ def selects(selector: Document, labels: dict[str, str]) -> bool:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("name", FILES)
+@pytest.mark.long
 def test_manifests_pass_strict_kubernetes_schema_validation(name: str, version: str) -> None:
     for document in documents(name):
         kubernetes_validate.validate(document, version, strict=True)

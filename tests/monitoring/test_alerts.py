@@ -75,6 +75,7 @@ def test_trust_expiry_alert_fires_60_days_ahead(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("promtool")
+@pytest.mark.long
 def test_certificate_alert_fires_60_days_ahead_except_for_devices(tmp_path: Path) -> None:
     def series(role: str, days: int) -> dict[str, str]:
         return {

@@ -77,6 +77,7 @@ async def test_enrollment_service_exports_metrics_and_readiness(tmp_path: Path, 
         enrollment.enroller.close()
 
 
+@pytest.mark.long
 async def test_service_fails_to_start_when_its_monitoring_port_is_in_use(
     embedded_broker: Callable[..., Embedded], tmp_path: Path
 ) -> None:

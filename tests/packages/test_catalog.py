@@ -14,6 +14,7 @@ from fleetfed.shared.system import extras, layout
 
 
 @pytest.mark.parametrize("name", catalog.LIBRARIES)
+@pytest.mark.long
 def test_library_package_has_a_version_for_its_locked_content_and_hashes_for_all_of_it(name: str) -> None:
     assert catalog.serial(name) >= 1
     lines = catalog.requirements(name, "arm64")

@@ -51,6 +51,7 @@ def test_constant_answer_is_near_chance_even_if_half_of_the_data_has_that_class(
 
 
 @pytest.mark.parametrize("command", ["model check MODEL --data", "simulate MODEL", "quickstart MODEL"])
+@pytest.mark.long
 def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "names.txt").write_text("\n".join(NAMES))
@@ -66,6 +67,7 @@ def test_data_that_lacks_classes_gives_a_warning() -> None:
         fleetfed.simulate(model(class_names=NAMES), [(x[y < 4], y[y < 4]), (x[y < 8], y[y < 8])], 1)
 
 
+@pytest.mark.long
 def test_check_warns_of_two_swapped_classes_and_of_a_corrupt_picture(cameras, capsys) -> None:
     (cameras / "camera-0/zero/bad.png").write_text("x")
     names = [f"--class-name={each}" for each in ("one", "zero", *NAMES[2:])]

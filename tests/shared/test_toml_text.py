@@ -18,6 +18,7 @@ VALUES = st.recursive(
 
 @given(st.dictionaries(KEYS, VALUES, max_size=4))
 @example({"a": '\x1b\\e"\x7f\r'})
+@pytest.mark.long
 def test_any_table_is_read_back_unchanged(table: dict[str, Any]) -> None:
     assert tomllib.loads(toml_text.dumps(table)) == table
 

@@ -46,6 +46,7 @@ def check(setting: Setting, operations: tuple[Op, ...]) -> None:
 
 
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
+@pytest.mark.long
 def test_round_completes_within_the_expected_number_of_delivery_steps(setting: Setting) -> None:
     with world(setting) as made:
         made.run([StartRound(), DeliverAll(), *all_train(setting), Deliver(STEPS[setting])])

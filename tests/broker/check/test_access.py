@@ -94,6 +94,7 @@ def test_checks_do_not_pass_on_acknowledgments_without_reason_codes(
         ("alice", Result.NOT_TESTED, Result.PASSED, Result.NOT_TESTED),
     ],
 )
+@pytest.mark.long
 async def test_the_rendered_access_list_allows_a_role_only_its_own_topics(
     command: Command, embedded_broker: StartBroker, name: str, publishes: Result, receives: Result, is_isolated: Result
 ) -> None:

@@ -54,6 +54,7 @@ def test_twenty_identical_boards_behind_one_address_become_twenty_members(hub: J
     assert "is used up (20 of 20)" in hub.fails(line)
 
 
+@pytest.mark.long
 def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: JoinedHub) -> None:
     used, revoked, good = hub.invite(), hub.run("invite device"), parse_invitation(hub.invite())
     hub.run(f"join {used} --dir first")
@@ -145,6 +146,7 @@ def test_coordinator_joins_the_hubs_host_only_with_one_host(hub: JoinedHub) -> N
     assert len(hub.run("join --dir hub")["services"]) == 4
 
 
+@pytest.mark.long
 def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) -> None:
     absent = ["aiohttp", "aiomqtt", "click", "cryptography", "rich", "sqlalchemy", "fleetfed.sdk"]
     script = f"import sys; sys.modules |= dict.fromkeys({absent}); from fleetfed.cli.__main__ import main; main()"
@@ -204,6 +206,7 @@ def test_join_asks_for_a_restart_and_check_says_whether_the_device_can_train(
         assert capsys.readouterr().out.endswith(f": {words}\n")
 
 
+@pytest.mark.long
 def test_join_with_run_reports_the_trial_and_starts_the_device_anyway(hub: JoinedHub) -> None:
     script = (
         "import os, sys; os.execv = lambda *_: sys.exit(77); from fleetfed.cli.__main__ import main; sys.exit(main())"

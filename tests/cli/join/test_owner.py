@@ -48,6 +48,7 @@ def test_a_fifo_cannot_block_root(theirs: Path) -> None:
         as_owner(theirs, (theirs / "fifo").read_text, seconds=0.1)
 
 
+@pytest.mark.long
 def test_root_writes_as_the_directorys_owner(hub: JoinedHub, theirs: Path) -> None:
     hub.run(f"join coordinator.invitation --dir {theirs}")
     assert {path.stat().st_uid for path in theirs.rglob("*")} == {NOBODY}
@@ -55,6 +56,7 @@ def test_root_writes_as_the_directorys_owner(hub: JoinedHub, theirs: Path) -> No
 
 
 @pytest.mark.parametrize("link", ["coordinator", "coordinator/identity"])
+@pytest.mark.long
 def test_a_symlink_does_not_lead_root_into_its_own_directory(hub: JoinedHub, theirs: Path, link: str) -> None:
     with tempfile.TemporaryDirectory() as target:
         Path(target).chmod(0o755)
@@ -64,6 +66,7 @@ def test_a_symlink_does_not_lead_root_into_its_own_directory(hub: JoinedHub, the
         assert not list(Path(target).iterdir())
 
 
+@pytest.mark.long
 def test_root_runs_the_trial_as_the_directorys_owner_without_its_environment(
     hub: JoinedHub, theirs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.long
 def test_each_damaged_file_of_a_servers_identity_is_reported_and_restored(hub: JoinedHub, damage: str) -> None:
     hub.run(JOIN)
     before = contents("cloud")

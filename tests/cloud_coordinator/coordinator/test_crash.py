@@ -119,6 +119,7 @@ def found_version(world: World) -> int:
         pytest.param(MASKED, 1, id="secure, all", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.long
 async def test_crash_at_any_write_yields_the_same_model_versions(
     tmp_path: Path, settings: dict[str, Any], every: int
 ) -> None:

@@ -34,6 +34,7 @@ async def version_of(
     return found
 
 
+@pytest.mark.long
 async def test_model_is_bit_identical_with_one_two_or_three_gateways(tmp_path: Path) -> None:
     flat = await version_of(tmp_path / "1", [DEVICES], rounds=3)
     assert len(set(flat)) == 4

@@ -169,6 +169,7 @@ async def connected(*gateways: LiveGateway) -> AsyncIterator[None]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.long
 async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: Path, any_broker: Any) -> None:
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c"])
@@ -188,6 +189,7 @@ async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: P
     assert written["wire"]["sent"] > 0
 
 
+@pytest.mark.long
 async def test_run_resumes_after_restart_and_new_gateway_gets_the_model(tmp_path: Path, any_broker: Any) -> None:
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
@@ -206,6 +208,7 @@ async def test_run_resumes_after_restart_and_new_gateway_gets_the_model(tmp_path
         assert len(file) == manifest.size
 
 
+@pytest.mark.long
 async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     tmp_path: Path, any_broker: Any
 ) -> None:
@@ -261,6 +264,7 @@ async def test_invalid_config_or_corrupt_database_fails_at_startup(tmp_path: Pat
         Runtime(config_of(tmp_path, Nowhere(), fleet))
 
 
+@pytest.mark.long
 async def test_stop_at_any_point_of_startup_does_not_hang(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
     config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
     for moment in range(25):
@@ -283,6 +287,7 @@ async def test_clock_before_own_certificate_validity_is_reported(
         assert caplog.text.count("clock was never set") == 1
 
 
+@pytest.mark.long
 def test_coordinator_import_loads_no_tensorflow_or_cli_libraries() -> None:
     program = (
         "import sys, fleetfed.cloud_coordinator.coordinator.runtime; "

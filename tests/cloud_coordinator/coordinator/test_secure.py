@@ -41,6 +41,7 @@ async def test_gateway_can_reveal_for_its_child_sites(worlds: Any) -> None:
 
 @pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.MEDIAN])
 @pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.long
 async def test_a_robust_step_ignores_one_lying_site_of_four(worlds: Any, rule: Robust, restart: bool) -> None:
     async def step(robust: Robust, *, liar: str = "") -> Any:
         world = worlds(rounds=secure_settings(robust=robust, rounds=1))

@@ -98,6 +98,7 @@ async def test_other_work_runs_between_results_that_are_ready_together(monkeypat
 
 
 @pytest.mark.parametrize("victim", [0, 2], ids=["verifying", "unmasking"])
+@pytest.mark.long
 async def test_a_round_survives_a_killed_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: int) -> None:
     expected = await masked_round(tmp_path / "thread", WorkerConfig())
     ran_in = spy_on_tasks(tmp_path, monkeypatch, victim=victim)

@@ -116,6 +116,7 @@ def test_device_with_a_pytorch_module_is_unhealthy_while_torch_does_not_import(
 
 
 @pytest.mark.parametrize("error", [None, "ValueError('numpy.dtype size changed')"], ids=["missing", "broken"])
+@pytest.mark.long
 def test_trial_fails_its_runtime_check_if_torch_does_not_import(
     site: Site, monkeypatch: pytest.MonkeyPatch, error: str | None
 ) -> None:
@@ -141,6 +142,7 @@ def wait_for_presence(site: Site, state: MemberState, problem: str = "") -> None
     site.gateway.wait(lambda: any((each.state, each.problem) == (state, problem) for each in members))
 
 
+@pytest.mark.long
 def test_device_names_silent_sensors_and_a_lost_sensor_broker_and_stays_ready(
     site: Site, fleet_pki: FleetPki, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -192,6 +194,7 @@ def test_device_that_crashed_twice_is_not_ready_until_an_update_is_accepted(
     site.wait_status(lambda s: not s["not_ready_reason"])
 
 
+@pytest.mark.long
 def test_killed_device_is_unhealthy_at_once_unless_its_pid_is_from_another_container(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -127,6 +127,7 @@ _WHOLE = plan_message()
 
 @settings(max_examples=300, deadline=None)
 @given(data=st.data(), topic=st.sampled_from(["b/plan", "b/model", "b/revoked-short", "b/node", "d/d-1/dn/receipt"]))
+@pytest.mark.long
 def test_fuzzed_payload_is_never_accepted_as_a_signed_message(data: Any, topic: str) -> None:
     """Cut, flipped or made up: parsed, rejected with a reason, or nothing; never anything else, never believed."""
     payload = bytearray(_WHOLE)

@@ -106,6 +106,7 @@ def test_published_message_is_acknowledged_delivered_and_retained(
     assert one.session.statistics().version5
 
 
+@pytest.mark.long
 def test_burst_loses_nothing_and_keeps_order(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1", receive_maximum=8), "burst")
     two = device(any_broker.config("d-2"))

@@ -100,6 +100,7 @@ def test_policy_and_ledger_determine_which_fields_are_redacted(
     ],
     ids=["no limits", "default", "privacy floor"],
 )
+@pytest.mark.long
 def test_held_back_reports_do_not_let_published_models_probe_device_labels(
     site: Site, monkeypatch: pytest.MonkeyPatch, policy: Policy, told: str
 ) -> None:

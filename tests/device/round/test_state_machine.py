@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+import pytest
 from fleetfed_testing.device_driver import UPDATE, Driver, answer, hash_of, held, kinds, plan, receipt, signed, trained
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -408,6 +409,7 @@ _STEPS = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(steps=st.lists(_STEPS, max_size=40))
+@pytest.mark.long
 def test_any_event_order_yields_at_most_one_durable_answer_per_plan(steps: list[Any]) -> None:
     """No illegal transition, no broken invariant, never two answers to one plan, nothing sent that is not durable."""
     driver = Driver(DurableState(models=(held(1),)))

@@ -300,6 +300,7 @@ _STEPS = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(steps=st.lists(_STEPS, max_size=60))
+@pytest.mark.long
 def test_no_order_of_events_and_crashes_exceeds_the_ledger(steps: list[Any]) -> None:
     """What left is within every plan's cap and separation; secure updates have the one cosignature of their round."""
     durable = DurableState(models=(held(1),))

@@ -193,6 +193,7 @@ def test_a_release_that_would_miss_the_fault_does_not_end_its_alarm(watching: De
     assert not watching.run(rows(2 * WINDOW))["alarm"]
 
 
+@pytest.mark.long
 def test_an_alarm_outlasts_the_normal_readings(watching: Device) -> None:
     watching.run(rows(20, seed=1) * FAULT)
     watching.outlast_retention()
@@ -209,6 +210,7 @@ def test_a_release_renews_the_statistics(watching: Device) -> None:
 
 
 @pytest.mark.parametrize(("current", "state"), [(np.nan, "missing"), (85, "missing"), (10, "stuck")])
+@pytest.mark.long
 def test_a_faulty_sensor_is_named_and_never_normal(watching: Device, current: float, state: str) -> None:
     values = rows(WINDOW, seed=1)
     values[:, 1] = current
@@ -311,6 +313,7 @@ def test_a_clock_that_jumps_erases_nothing_at_once_and_never_an_open_alarm(watch
         assert list(watching.collector.machines) == machines
 
 
+@pytest.mark.long
 def test_a_sensor_stays_stuck_after_its_last_change_has_expired(watching: Device) -> None:
     watching.outlast_retention()
     values = rows(250, seed=1)
@@ -400,6 +403,7 @@ def test_only_the_three_longest_alarms_stay_out_of_training_and_an_open_one_is_a
 
 
 @pytest.mark.parametrize("is_calibrated_between", [False, True])
+@pytest.mark.long
 def test_a_replaced_machine_learns_anew_after_forget(watching: Device, is_calibrated_between: bool) -> None:
     watching.send("out/p1/label", label="forget")
     if is_calibrated_between:

@@ -136,6 +136,7 @@ while ended:
 """
 
 
+@pytest.mark.long
 def test_sigkill_at_any_step_leaves_a_complete_release(tmp_path: Path) -> None:
     ReleaseDirectory(tmp_path / "release").put(model(tmp_path, 1), b"card", about(1))
     model(tmp_path, 2)

@@ -208,6 +208,7 @@ for number in itertools.count(int(sys.argv[2])):
 """
 
 
+@pytest.mark.long
 def test_killed_writer_loses_no_committed_examples_during_concurrent_reads(tmp_path: Path) -> None:
     for start in (0, 1000):
         command = [sys.executable, "-c", WRITER, str(tmp_path), str(start)]
@@ -243,6 +244,7 @@ def test_a_half_written_transaction_is_rolled_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+@pytest.mark.long
 def test_a_device_needs_only_read_access_through_the_group() -> None:
     def read_as_member_of(group: int, directory: Path) -> str:
         program = (

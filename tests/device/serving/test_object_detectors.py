@@ -38,6 +38,7 @@ def trained_device(directory, family: str) -> ReleaseHarness:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.long
 def test_trained_release_finds_the_object_and_a_rollback_gives_the_original(tmp_path, family) -> None:
     device = trained_device(tmp_path, family)
     current = CurrentModel(device.released)
@@ -51,6 +52,7 @@ def test_trained_release_finds_the_object_and_a_rollback_gives_the_original(tmp_
     assert released(device) == original(family)
 
 
+@pytest.mark.long
 def test_released_ssd_answers_through_its_post_processing_operator(tmp_path) -> None:
     runtime = make_interpreter(model_content=released(trained_device(tmp_path, "ssd")))
     runtime.allocate_tensors()

@@ -311,6 +311,7 @@ def test_a_graph_that_crashes_the_runtime_is_held_back_and_a_released_graph_is_n
     probes.find_crash.assert_called_with(CARD, tmp_path / "2.tflite")
 
 
+@pytest.mark.long
 def test_equal_versions_are_rarely_held_back_by_chance() -> None:
     rng = np.random.default_rng(1)
     for examples in (5, 10, 20, 50, 100):

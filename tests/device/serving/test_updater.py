@@ -99,6 +99,7 @@ def test_release_file_with_a_mismatched_hash_is_rejected(site: Site) -> None:
     assert not (site.directory / "state/release/model.tflite").exists()
 
 
+@pytest.mark.long
 def test_the_status_names_the_release_after_a_restart_without_a_broker(site: Site) -> None:
     stop = site.thread()
     publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)

@@ -516,6 +516,7 @@ OPERATIONS: dict[str, tuple[Callable[[Path], None], Callable[[DeviceStore], obje
 
 @pytest.mark.parametrize("lossy", [False, True])
 @pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.long
 def test_store_operations_are_atomic_under_power_loss_at_every_step(tmp_path: Path, name: str, lossy: bool) -> None:
     """Whatever step power fails at, a restart sees all of the operation or none of it, and can do it again."""
     ready, operation = OPERATIONS[name]

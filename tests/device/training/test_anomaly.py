@@ -61,6 +61,7 @@ def release(directory: Path, file: bytes, card: ModelCard = CARD, *, personal: A
 
 
 @pytest.mark.parametrize("noise", [0.05, 0.3])
+@pytest.mark.long
 def test_each_device_has_few_false_alarms_and_finds_faults(tmp_path: Path, trained: bytes, noise: float) -> None:
     Examples(tmp_path).extend(normal(2000, seed=2, noise=noise))
     current, new = release(tmp_path, trained), normal(2000, seed=3, noise=noise)

@@ -138,6 +138,7 @@ def test_secret_and_headers_are_read_for_each_call(server: FunctionServer, tmp_p
         ),
     ],
 )
+@pytest.mark.long
 def test_invalid_faas_settings_raise_a_descriptive_error(table: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         config.build(DeviceConfig, DEVICE | table, where="device.toml")

@@ -31,6 +31,7 @@ def train(built, rounds, data=None, **settings) -> Run:
 
 
 @pytest.mark.parametrize("last_layers", [0, 1])
+@pytest.mark.long
 def test_fleet_with_two_classes_learns_them_and_keeps_the_others_only_with_rehearsal(last_layers) -> None:
     (clean, y), (shifted, _) = digit_pictures(1400, 1797), digit_pictures(1400, 1797, shift=1)
     is_seen, kept = np.isin(y, (3, 8)), {}
@@ -41,6 +42,7 @@ def test_fleet_with_two_classes_learns_them_and_keeps_the_others_only_with_rehea
     assert kept[True] > max(0.85, kept[False] + 0.1)
 
 
+@pytest.mark.long
 def test_rehearsed_examples_change_neither_weight_nor_counts_nor_scores() -> None:
     weights = []
 
@@ -61,6 +63,7 @@ def test_rehearsed_examples_do_not_count_toward_a_devices_minimum() -> None:
         train(model(rehearse=True), 1, [digit_pictures(0, 5)] * 2, minimum_examples=20, policy={"minimum_examples": 20})
 
 
+@pytest.mark.long
 def test_examples_are_only_in_a_trainable_file_that_was_built_to_rehearse() -> None:
     built, examples = model(rehearse=True), [each.tobytes() for each in digit_pictures(0, 64)[0]]
     export = make_inference_file(built.data)
@@ -71,6 +74,7 @@ def test_examples_are_only_in_a_trainable_file_that_was_built_to_rehearse() -> N
     assert (len(training), len(held_out - training)) == (51, 13)
 
 
+@pytest.mark.long
 def test_import_names_the_size_and_the_readers_or_else_what_can_be_forgotten() -> None:
     rehearsing, forgetting = (" ".join(model(rehearse=each).notes) for each in (True, False))
     assert "64 of the examples (6.7 kB). Everyone who gets it can read them" in rehearsing
@@ -85,6 +89,7 @@ def test_import_names_the_size_and_the_readers_or_else_what_can_be_forgotten() -
         (3, Operator.SOFTMAX, {"add_classes": 1}, np.full(30, 3)),
     ],
 )
+@pytest.mark.long
 def test_sigmoids_added_classes_and_sample_weights_can_be_rehearsed(units, ending, options, y) -> None:
     built = imported(perceptron(5, units, ending=ending), examples=numbers(40, 5), rehearse=True, **options)
     history = train(built, 2, [(numbers(30, 5), y, np.full(30, 2.0))] * 2).history

@@ -91,6 +91,7 @@ def process(sensor: Path) -> Iterator[TrainerProcess]:
         ("os.fork() or time.sleep(600); os._exit(7)", DeclineReason.TRAINING_CRASHED, "exited with status 7"),
     ],
 )
+@pytest.mark.long
 def test_each_training_process_failure_maps_to_its_reason(
     process: TrainerProcess, sensor: Path, fault: str, reason: DeclineReason, words: str
 ) -> None:
@@ -100,6 +101,7 @@ def test_each_training_process_failure_maps_to_its_reason(
     assert raised.value.reason is reason
 
 
+@pytest.mark.long
 def test_training_process_survives_errors_is_reused_and_exits_when_idle(
     process: TrainerProcess, sensor: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,6 +224,7 @@ def test_repeated_crashes_make_a_device_not_ready_while_releases_continue(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.long
 def test_training_process_holds_no_signing_key_and_exits_with_the_device(site: Site, sensor: Path) -> None:
     def holds_key(pid: int) -> bool:
         with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:

@@ -283,6 +283,7 @@ async def test_large_models_are_decoded_off_the_loop_with_the_same_result(tmp_pa
 
 
 @pytest.mark.parametrize("devices", [400, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.long
 async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, devices: int) -> None:
     """Bodies and headers are on disk: what stays of an update is an entry of some hundred bytes."""
 
@@ -321,6 +322,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
     assert (many - few) / (devices - 20) < 1500, "bytes per device beyond the first: an entry, not a body of 9,000"
 
 
+@pytest.mark.long
 async def test_updates_waiting_for_a_slow_disk_are_not_held_decoded_in_memory(tmp_path: Path) -> None:
     """A body of a few bytes may have a million values, so what waits must be as small as what is written."""
     values, devices = 1_000_000, 20

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway.members.device_list import RATE, SAVED, DeviceListing, Outcomes
@@ -47,6 +48,7 @@ def test_labels_beyond_the_size_limit_are_omitted() -> None:
     assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABELS
 
 
+@pytest.mark.long
 def test_device_list_traffic_stays_within_the_uplink_rate_limit() -> None:
     _, listing = site(500)
     sent, end = 0, NOW + 3_600_000

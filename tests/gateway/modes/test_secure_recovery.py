@@ -117,6 +117,7 @@ class Story:
         assert set(gateway.rejections.snapshot()) <= {"conflict"}
 
 
+@pytest.mark.long
 async def test_secure_round_recovers_from_a_crash_at_every_journal_write(fleet: SignedFleet, tmp_path: Path) -> None:
     whole = Story(fleet, tmp_path / "whole")
     await whole.run(-1, after=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models import zoo
@@ -14,6 +15,7 @@ def parse(data):
     return schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
 
 
+@pytest.mark.long
 def test_flatbuffer_round_trips_through_parse_and_encode():
     data = zoo.load("digits").data
     assert plain(parse(encode(parse(data)))) == plain(parse(data))

@@ -14,6 +14,7 @@ from fleetfed.shared.patch.delta import apply_patch, make_patch
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.long
 def test_inference_export_is_small_and_matches_the_trainable_model(name):
     data, card = trained(name)
     x = np.random.default_rng(2).normal(size=(3, *card.input_shape)).astype(np.float32)

@@ -13,6 +13,7 @@ ORIGINAL = DIGITS_INT8.read_bytes()
 
 
 @pytest.mark.parametrize("last_layers", [0, 1])
+@pytest.mark.long
 def test_new_head_learns_other_classes_with_default_settings(last_layers: int) -> None:
     built = imported(ORIGINAL, classes=2, class_names=("even", "odd"), last_layers=last_layers)
     (x, y), (test, labels) = digits(600, 1000), digits(1400, 1700)

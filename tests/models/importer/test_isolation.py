@@ -52,6 +52,7 @@ def with_changed_field(seed: int) -> bytes:
             setattr(holder, name, old)
 
 
+@pytest.mark.long
 def test_reader_rejects_corrupt_bytes_only_with_its_own_error() -> None:
     rejected = 0
     for seed in range(150):
@@ -86,6 +87,7 @@ def test_file_that_lists_millions_of_tensors_is_rejected_before_it_is_parsed() -
     assert any("tensors and operators, and the limit is" in each for each in messages)
 
 
+@pytest.mark.long
 def test_file_that_crashes_the_runtime_gives_an_error() -> None:
     model = parse(ORIGINAL)
     # The kernel divides by the stride.

@@ -1,6 +1,7 @@
 from contextlib import suppress
 
 import numpy as np
+import pytest
 from fleetfed_testing.picture_models import metadata_with
 
 from fleetfed.models.importer.metadata import Metadata, parse_metadata
@@ -13,6 +14,7 @@ def test_metadata_gives_the_range_and_the_label_file_by_tensor() -> None:
     assert parse_metadata(VALID, [7], [9]) == Metadata({7: UNIT}, {9: "names.txt"})
 
 
+@pytest.mark.long
 def test_truncated_or_mutated_metadata_raises_only_value_errors() -> None:
     rng = np.random.default_rng(0)
     mutants = [VALID[:end] for end in range(len(VALID))]

@@ -34,6 +34,7 @@ def fed(directory, file, **options):
         ({"metadata": metadata_with(MEAN, STD), "shape": (3, 6, 5)}, STANDARDIZED.transpose(2, 0, 1)),
     ],
 )
+@pytest.mark.long
 def test_pictures_get_the_range_that_the_file_gives(tmp_path, file, expected) -> None:
     assert fed(tmp_path, classifier(**file)) == pytest.approx(expected, abs=1e-3)
 
@@ -52,6 +53,7 @@ def test_pictures_get_the_range_that_the_file_gives(tmp_path, file, expected) ->
         {"metadata": b"corrupt"},
     ],
 )
+@pytest.mark.long
 def test_trained_file_without_a_clear_range_rejects_pictures_until_the_user_gives_one(tmp_path, file) -> None:
     with pytest.raises(DataError, match=r"--input-range .*`0 1`.*`-1 1`.*`0 255`.*ImageNet"):
         fed(tmp_path, classifier(**file))

@@ -28,6 +28,7 @@ def train(directory: Path, kind: str, values: Any, labels: Any = None, rounds: i
     return fleetfed.simulate(describe(directory, kind), directory / "logs", rounds, progress=False, **settings)
 
 
+@pytest.mark.long
 def test_a_detector_finds_a_small_fault_on_pumps_of_any_size(tmp_path: Path) -> None:
     run = train(tmp_path, "detector", lambda size: rows(300, size, seed=size))
     for size in SIZES:
@@ -39,6 +40,7 @@ def test_a_detector_finds_a_small_fault_on_pumps_of_any_size(tmp_path: Path) -> 
         run.predict(new)
 
 
+@pytest.mark.long
 def test_a_forecaster_beats_the_last_value_in_every_channel_of_a_new_pump(tmp_path: Path) -> None:
     def cycle(size: float) -> Any:
         return np.array([size, size / 10]) * (1 + 0.05 * np.sin(np.arange(500)[:, None] / [3, 5] + size))
@@ -57,6 +59,7 @@ def wearing(size: float) -> Any:
 LABELS = ["normal"] * 300 + ["worn"] * 300
 
 
+@pytest.mark.long
 def test_a_classifier_learns_the_labels_of_the_logs(tmp_path: Path) -> None:
     run = train(tmp_path, "classifier", wearing, LABELS, rounds=6)
     assert run.evaluate(write_log(tmp_path / "new.csv", wearing(90), LABELS))["accuracy"] > 0.9
@@ -87,6 +90,7 @@ def test_the_shortest_window_of_one_constant_channel_gives_finite_outputs(tmp_pa
 
 
 @pytest.mark.parametrize("kind", description.BUILT_IN)
+@pytest.mark.long
 def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(tmp_path: Path, kind: str) -> None:
     built, x = description.build(describe(tmp_path, kind), seed=5), windows_of(rows(12))
     x = first_day(x) if kind == "forecaster" else x
@@ -109,6 +113,7 @@ def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str
 
 
 @pytest.mark.filterwarnings("ignore:mine.tflite was imported")
+@pytest.mark.long
 def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> None:
     (tmp_path / "mine.tflite").write_bytes(make_inference_file(model().data))
     with pytest.warns(UserWarning, match="applications get the trainable file"):
@@ -117,6 +122,7 @@ def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> N
         fleetfed.build(model("forecaster").save(tmp_path), standardize="device")
 
 
+@pytest.mark.long
 def test_a_users_forecaster_takes_the_same_description_and_only_consecutive_rows(tmp_path: Path) -> None:
     (tmp_path / "mine.tflite").write_bytes(make_inference_file(model("forecaster").data))
     path = describe(tmp_path, "forecaster")

@@ -57,6 +57,7 @@ def live_results(directory, kind, backtest, values) -> list[Any]:
     return results
 
 
+@pytest.mark.long
 def test_pump_without_labels_names_anothers_fault_only_in_a_fleet_and_as_a_live_device_does(tmp_path) -> None:
     values = worn(400, 360, 400)
     pupil = recorded(values, (LEARN, 360, "normal"), (360, 400, "worn"))
@@ -73,6 +74,7 @@ def test_pump_without_labels_names_anothers_fault_only_in_a_fleet_and_as_a_live_
     assert [each["probability"] for each in live] == pytest.approx(results["score"].tolist(), rel=1e-5)
 
 
+@pytest.mark.long
 def test_renewals_keep_a_fault_that_outlasts_the_stored_readings_and_follow_a_larger_slow_change() -> None:
     count = LEARN + 7 * 7 * 24
     season = rows(count, seed=1)
@@ -84,6 +86,7 @@ def test_renewals_keep_a_fault_that_outlasts_the_stored_readings_and_follow_a_la
     assert np.mean(results["season"]["label"] == 0) > 0.99
 
 
+@pytest.mark.long
 def test_sudden_harmless_change_looks_like_the_fault_until_it_is_labeled_normal() -> None:
     machines = {"teacher": teacher(), "changed": recorded(worn(900, 350, 900), (500, 620, "normal"))}
     results = replayed("classifier", machines, alone=False).results[FLEET]["changed"]
@@ -98,6 +101,7 @@ def test_classifier_that_never_saw_the_fault_causes_warnings_and_scores_no_row_t
         assert text in warning
 
 
+@pytest.mark.long
 def test_forecaster_learns_a_daily_step_and_a_live_device_publishes_the_same_forecasts(tmp_path) -> None:
     values = rows(400)
     values[np.arange(400) % 24 < 10] *= 2

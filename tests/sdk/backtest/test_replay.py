@@ -44,6 +44,7 @@ def eventful():
     return values
 
 
+@pytest.mark.long
 def test_live_device_with_the_same_models_publishes_the_same_results_across_a_renewal(tmp_path) -> None:
     values = eventful()
     first, second = (replayed({"p1": recorded(values[:end])}) for end in (450, None))
@@ -61,6 +62,7 @@ def test_live_device_with_the_same_models_publishes_the_same_results_across_a_re
     assert {each["version"] for each in live if each["alarm"]} == {1, 2}
 
 
+@pytest.mark.long
 def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> None:
     one, other = eventful(), rows(640, size=50, seed=1)
     before = replayed({"a": recorded(one), "b": recorded(other)})
@@ -72,6 +74,7 @@ def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> 
     assert [row["contributors"] for row in after.run.history] == [2] * len(after.run.history)
 
 
+@pytest.mark.long
 def test_figures_count_found_and_missed_faults_and_false_alarms() -> None:
     backtest = replayed({"a": recorded(eventful(), (0, 10), (300, 330), (380, 390))}, margin=2)
     found, alarms = count_alarms(backtest, FLEET), list_alarms(backtest, FLEET)
@@ -82,6 +85,7 @@ def test_figures_count_found_and_missed_faults_and_false_alarms() -> None:
     assert found.alarms_per_machine_day == pytest.approx(2 / 390 * 86_400)
 
 
+@pytest.mark.long
 def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left_out() -> None:
     broken = recorded(rows(600))
     del broken.readings["current"]

@@ -224,6 +224,7 @@ async def test_watch_until_idle_ignores_status_of_an_offline_coordinator(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.long
 async def test_watching_keeps_its_connection_while_commands_run(
     keyring: Keyring, broker: EmbeddedBroker, coordinator: Scripted, tmp_path: Path
 ) -> None:

@@ -85,6 +85,7 @@ def company(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Company]:
 @pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("scheme", ["", "http", "socks5"])
 @pytest.mark.parametrize("front", ["", "websocket", "alpn"])
+@pytest.mark.long
 async def test_shared_password_connects_on_every_transport_and_is_not_logged(
     company: Company, scheme: str, front: str, caplog: pytest.LogCaptureFixture
 ) -> None:

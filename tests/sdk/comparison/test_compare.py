@@ -87,6 +87,7 @@ def test_fedavg_repeats_the_local_training_of_a_continued_run() -> None:
     assert {rows[name].examples for name in (FEDAVG, CENTRAL, ALONE)} == {rows[RUN].examples}
 
 
+@pytest.mark.long
 def test_central_training_learns_the_classes_that_no_device_learns_alone() -> None:
     data = [(X[label == Y], Y[label == Y]) for label in (0, 1)]
     comparison = run(3, data=data, epochs=8, learning_rate=0.01).compare((X[Y < 3], Y[Y < 3]))

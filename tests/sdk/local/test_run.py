@@ -67,6 +67,7 @@ def survivors(directory: Path) -> list[str]:
     return found
 
 
+@pytest.mark.long
 def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

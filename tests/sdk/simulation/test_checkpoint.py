@@ -34,6 +34,7 @@ def results(made: Run) -> tuple[str, list[dict[str, Any]]]:
     ],
     ids=["optimizer", "own optimizer", "control variates", "training time", "aborted round"],
 )
+@pytest.mark.long
 def test_only_the_interrupted_round_is_repeated(tmp_path: Path, settings: dict[str, Any]) -> None:
     kept, rows = settings | {"checkpoint": tmp_path / "runs" / "kept"}, list[dict[str, Any]]()
     with pytest.raises(KeyboardInterrupt):
@@ -42,6 +43,7 @@ def test_only_the_interrupted_round_is_repeated(tmp_path: Path, settings: dict[s
     assert rows[0]["round"] == 3
 
 
+@pytest.mark.long
 def test_finished_run_resumes_only_if_more_rounds_are_requested(tmp_path: Path) -> None:
     stopped = run(4, stop=bool, checkpoint=tmp_path / "kept")
     assert run(4, checkpoint=tmp_path / "kept").history == stopped.history
@@ -74,6 +76,7 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> bytes:
         ({"data": PARTS | {"d-01": PARTS["d-02"]}}, "its data"),
     ],
 )
+@pytest.mark.long
 def test_checkpoint_mismatch_error_names_the_changed_arguments(
     tmp_path: Path, checkpoint: bytes, changes: dict[str, Any], words: str
 ) -> None:

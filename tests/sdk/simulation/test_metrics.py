@@ -27,6 +27,7 @@ def trained() -> Run:
     return run(3, epochs=5)
 
 
+@pytest.mark.long
 def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> None:
     parts = partition(DIGITS.x[:1200], DIGITS.y[:1200], devices=8)
     sites = dict(zip(parts, ["north"] * 3 + ["south"] * 3 + ["east"] * 2, strict=True))
@@ -51,6 +52,7 @@ def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> 
 
 
 @pytest.mark.parametrize("settings", [{}, {"privacy": {"epsilon": 1000}}])
+@pytest.mark.long
 def test_explicit_update_bytes_include_the_counts(settings: dict[str, Any]) -> None:
     counted = run(metrics=["recall"], update_bytes=3000, **settings)
     assert all(2800 < row["bytes_up"] / len(PARTS) <= 3000 for row in counted.history)
@@ -68,12 +70,14 @@ def test_validation_set_yields_a_confusion_matrix_by_default() -> None:
     assert np.trace(found.confusion_matrix()) == round(found.history[-1]["accuracy"] * len(TEST[1]))
 
 
+@pytest.mark.long
 def test_the_metrics_of_the_card_are_the_default(trained: Run) -> None:
     compiled = replace(trained, card=replace(trained.card, metrics=(Metric.AUC,)))
     assert 0.5 < run(1, compiled).history[-1]["holdout_auc"] <= 1
     assert "holdout_auc" not in run(1, compiled, metrics=[]).history[-1]
 
 
+@pytest.mark.long
 def test_target_applies_to_the_monitored_metric(capsys: pytest.CaptureFixture[str]) -> None:
     *earlier, last = run(30, monitor="auc", target=0.8, validation=TEST, progress=True).history
     assert max(row["auc"] for row in earlier) < 0.8 <= last["auc"]
@@ -83,6 +87,7 @@ def test_target_applies_to_the_monitored_metric(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.filterwarnings("ignore:round .* clips.reach")
 @pytest.mark.parametrize("validation", [TEST, None])
+@pytest.mark.long
 def test_a_run_stops_early_and_keeps_its_best_model(validation: Any, tmp_path: Path) -> None:
     given = {"monitor": "perplexity", "early_stopping": 3, "validation": validation, "learning_rate": 0.5, "epochs": 5}
     found = run(60, **given)
@@ -121,6 +126,7 @@ def test_wrong_metrics_are_rejected(settings: dict[str, Any], message: str) -> N
 
 
 @pytest.mark.parametrize("sketch", [{}, {"update_bytes": 3000}])
+@pytest.mark.long
 def test_dp_rounds_report_noisy_metrics_for_the_same_budget(trained: Run, sketch: dict[str, Any]) -> None:
     def private(noise: float, **given: Any) -> Run:
         privacy = {"noise_multiplier": noise, "epsilon": 1000, "participations": 1}

@@ -27,6 +27,7 @@ def simulated(family: str = "ssd", rounds: int = 3, **options) -> Run:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.long
 def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, capsys) -> None:
     run = simulated(family, validation=TEST)
     scores = run.evaluate(*TEST)
@@ -62,6 +63,7 @@ def test_features_that_outgrow_their_cache_give_the_same_run() -> None:
     assert (uncached.sha256, uncached.metrics) == (cached.sha256, cached.metrics)
 
 
+@pytest.mark.long
 def test_memory_of_a_validation_does_not_grow_by_the_features_that_outgrow_their_cache(monkeypatch) -> None:
     monkeypatch.setattr(features, "_MAX_IN_MEMORY", 20_000)
     monkeypatch.setattr(features, "_MAX_READ", 0)

@@ -82,6 +82,7 @@ def test_invalid_pace_return_value_raises_config_error(pace: float) -> None:
     ],
     ids=["fedavg", "momentum", "robust", "privacy"],
 )
+@pytest.mark.long
 def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> None:
     result = run(4, update_bytes=4000, optimizer="adam", learning_rate=0.01, epochs=3, validation=(X, Y), **settings)
     assert max(row["bytes_up"] for row in result.history) <= 4000 * len(PARTS)

@@ -23,6 +23,7 @@ from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command
 
 
+@pytest.mark.long
 def test_custom_optimizer_keeps_its_state_as_object_or_factory() -> None:
     same = (HeavyBall(), "fleetfed_testing.trainers:HeavyBall", {"name": "momentum", "beta1": 0.5})
     (file,) = {run(server=each).sha256 for each in same}
@@ -44,6 +45,7 @@ def test_unserializable_optimizer_state_raises_step_error() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.long
 def test_a_model_of_four_weights_converges(seed: int) -> None:
     file, card = build_from_tensors({"w": np.array([0.5, -0.7, 0.9]), "b": np.zeros(1)}, name="line", classes=0)
 

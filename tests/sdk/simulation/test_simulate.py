@@ -24,6 +24,7 @@ def test_simulation_learns_and_stops_at_the_target_accuracy() -> None:
     assert history[-1]["participants"] == tuple(PARTS)
 
 
+@pytest.mark.long
 def test_result_depends_on_seed_but_not_on_workers_order_or_pauses(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"fraction": 0.7, "server": "momentum"}
     for name, (x, y) in PARTS.items():

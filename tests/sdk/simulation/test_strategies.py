@@ -79,6 +79,7 @@ def accuracy(rounds: int, data: Any, **settings: Any) -> float:
 
 
 @pytest.mark.parametrize("dissimilarity", [1, 10])
+@pytest.mark.long
 def test_scaffold_converges_despite_gradient_dissimilarity(dissimilarity: float) -> None:
     """Karimireddy et al. 2020, section 7.2: two devices, ten local steps; the mean of both has its minimum at 0."""
     devices = {"a": Quadratic(2, dissimilarity), "b": Quadratic(0, -dissimilarity)}
@@ -105,6 +106,7 @@ def test_scaffold_in_tflite_corrects_a_device_toward_the_fleet_step() -> None:
 
 
 @pytest.mark.parametrize("momentum", [0, 0.9])
+@pytest.mark.long
 def test_fednova_does_not_favor_the_device_with_more_local_steps(momentum: float) -> None:
     """Wang et al. 2020, section 3: the minima are -1 and 1, and one device takes four times as many steps."""
     devices = {"a": Quadratic(1, 1), "b": Quadratic(1, -1)}

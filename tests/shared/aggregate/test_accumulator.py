@@ -149,6 +149,7 @@ def trees(draw: st.DrawFn) -> tuple[Ring, list[Update], Callable[[list[Update]],
 
 @given(trees())
 @settings(max_examples=150)
+@pytest.mark.long
 def test_tree_aggregation_in_any_order_equals_flat_sum_bit_for_bit(
     case: tuple[Ring, list[Update], Callable[[list[Update]], PartialSum]],
 ) -> None:

@@ -77,6 +77,7 @@ def test_each_model_gets_five_rounds_to_beat_the_baseline(versions, error, warns
     assert bool(baseline_warnings({each: {"error": error, "baseline_error": 1} for each in versions})) == warns
 
 
+@pytest.mark.long
 def test_a_simulation_shows_the_baseline_and_warns_until_the_model_beats_it(regression, capsys):
     with pytest.warns(UserWarning, match="does not beat"):
         run = fleetfed.simulate(regression, DEVICES, 5, validation=DEVICES[0], learning_rate=1e-4)
@@ -101,6 +102,7 @@ def test_under_differential_privacy_only_the_validation_set_has_a_baseline(regre
 
 
 @pytest.mark.parametrize("factor", [1e-7, 1, 1e9])
+@pytest.mark.long
 def test_a_forecasters_error_is_in_percent_of_the_ranges_whatever_a_channels_unit(tmp_path, capsys, factor):
     description = pumps.describe(tmp_path, "forecaster")
     description.write_text(description.read_text().replace("300", str(300 * factor)))
@@ -126,6 +128,7 @@ def classify(classifier, devices, rounds, **settings):
     return fleetfed.simulate(classifier, devices, rounds, allow_low_score=True, **settings)
 
 
+@pytest.mark.long
 def test_a_classifier_that_always_answers_the_fleets_most_frequent_class_causes_a_warning(classifier, capsys):
     with pytest.warns(UserWarning, match="most frequent class"):
         run = classify(classifier, one_class_each(signal=0), 5)
@@ -133,6 +136,7 @@ def test_a_classifier_that_always_answers_the_fleets_most_frequent_class_causes_
     assert "does not beat the most frequent class" in str(run.compare(progress=False))
 
 
+@pytest.mark.long
 def test_a_classifier_that_finds_the_rare_class_causes_no_warning(classifier):
     run = classify(classifier, one_class_each(signal=2), 12)
     assert BASELINE_WARNINGS[Metric.ACCURACY] not in run.warnings

@@ -76,6 +76,7 @@ def test_audit_entries_are_size_limited_and_redact_binary_values(tmp_path: Path)
 
 
 @given(st.data())
+@pytest.mark.long
 def test_changed_removed_swapped_or_inserted_log_line_is_detected(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
@@ -193,6 +194,7 @@ for number in count(1):
 
 
 @pytest.mark.parametrize("confirmed", range(1, 6))
+@pytest.mark.long
 def test_every_confirmed_entry_survives_kill_9(tmp_path: Path, confirmed: int) -> None:
     with subprocess.Popen([sys.executable, "-c", _WRITER], cwd=tmp_path, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -44,6 +44,7 @@ def export(tmp_path: Path) -> Path:
         ("images", "labels", "../classes.txt"),
     ],
 )
+@pytest.mark.long
 def test_export_in_each_layout_is_one_source_with_all_boxes(tmp_path: Path, layout: tuple[str, ...]) -> None:
     root = write_export(tmp_path / "door", X, Y, *layout)
     data = read(root)

@@ -145,6 +145,7 @@ def large_batches() -> Iterator[Any]:
 @pytest.mark.parametrize(
     "kind", ["float32", "float64", "fortran", "idx", "inputs", "words", "masks", "function", "csv"]
 )
+@pytest.mark.long
 def test_loading_and_splitting_do_not_duplicate_data_in_memory(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

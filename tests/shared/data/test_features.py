@@ -89,6 +89,7 @@ def test_replaced_base_evicts_the_features_but_measuring_an_old_release_does_not
         lambda data: data.replace(b"value BLOB", b"vague BLOB"),
     ],
 )
+@pytest.mark.long
 def test_corrupt_cache_changes_no_update_and_is_rebuilt(train, passes, tmp_path, damage):
     first, file = train(), tmp_path / "features.db"
     file.write_bytes(damage(file.read_bytes()))

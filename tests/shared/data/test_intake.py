@@ -103,6 +103,7 @@ def test_source_above_the_limit_yields_its_newest_examples(tmp_path: Path, kind:
 
 
 @pytest.mark.parametrize("kind", ["npz", "fortran", "store", "batches"])
+@pytest.mark.long
 def test_source_far_above_the_limit_is_never_in_memory(tmp_path: Path, kind: str) -> None:
     config = write(kind, tmp_path, np.zeros((1200, 5000), np.float32), np.arange(1200), max_mib=1)
     tracemalloc.start()

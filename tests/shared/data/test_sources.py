@@ -70,6 +70,7 @@ def loss_from_arrays(digits: Any) -> float:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.long
 def test_simulation_from_files_matches_simulation_from_arrays(
     tmp_path: Path, digits: Any, loss_from_arrays: float, kind: str
 ) -> None:

@@ -49,6 +49,7 @@ def test_loss_gradients_and_scores_match_tensorflow(name):
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.long
 def test_training_steps_match_tensorflow(name, rule):
     expected = np.load(VECTORS / f"model_{name}.npz")
     made = zoo.load(name)
@@ -170,6 +171,7 @@ def test_the_loss_is_stable_for_huge_scores(digits):
     assert np.isfinite(gradients).all()
 
 
+@pytest.mark.long
 def test_a_small_model_learns_real_digits(digits):
     sklearn = pytest.importorskip("sklearn.datasets")
     bunch = sklearn.load_digits()

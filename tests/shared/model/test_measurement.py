@@ -42,6 +42,7 @@ def scored(classes: int, *shape: int, margin: float = 1.5) -> tuple[Any, Any, An
 
 @pytest.mark.parametrize("probabilities", [False, True])
 @pytest.mark.parametrize("classes", [2, 3, 10, 32, 40])
+@pytest.mark.long
 def test_multiclass_metrics_match_scikit_learn(classes: int, probabilities: bool) -> None:
     y, logits, chances = scored(classes, N)
     card = with_output(CARD, shape=(classes,), classes=classes, probabilities=probabilities)

@@ -94,6 +94,7 @@ def published_adam(rule: Adam) -> Callable[[Floats, Floats, int], Floats]:
 
 
 @pytest.mark.parametrize("name", RULES)
+@pytest.mark.long
 def test_in_graph_optimizer_matches_the_published_algorithm(name: str) -> None:
     rule = RULES[name]
     step = published_sgd(rule) if isinstance(rule, Sgd) else published_adam(rule)

@@ -36,11 +36,13 @@ def test_gains_are_those_with_which_earlier_versions_have_imported_the_file() ->
 
 
 @pytest.mark.parametrize("options", [{}, {"examples": numbers(8, 8, 8, 1) % 1}, {"last_layers": 1, "frozen": "int8"}])
+@pytest.mark.long
 def test_untrained_import_gives_back_the_original_bytes(options) -> None:
     built = imported(ORIGINAL, **options)
     assert write_back(built.data, built.card).data == ORIGINAL
 
 
+@pytest.mark.long
 def test_int8_file_keeps_its_interface_and_gets_the_trained_accuracy() -> None:
     built = imported(ORIGINAL, examples=digits(0, 64)[0])
     (x, y), (test, labels) = digits(600, 1000, shift=1), digits(1400, 1700, shift=1)
@@ -201,6 +203,7 @@ def test_weights_that_no_runtime_would_load_are_rejected(value) -> None:
         write_back(changed(built, lambda weights: np.full_like(weights, value)), built.card)
 
 
+@pytest.mark.long
 def test_corrupt_original_with_a_matching_card_keeps_its_length_or_is_rejected() -> None:
     built, rng = imported(ORIGINAL), np.random.default_rng(0)
     trained = changed(built, lambda weights: weights * 2)

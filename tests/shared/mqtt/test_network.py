@@ -43,6 +43,7 @@ async def echo(one: Peer, count: int = 1) -> None:
 
 @pytest.mark.parametrize("scheme", ["", "http", "socks5"])
 @pytest.mark.parametrize("front", ["", "websocket", "alpn"])
+@pytest.mark.long
 async def test_messages_round_trip_over_each_transport_without_logging_secrets(
     company: Company, scheme: str, front: str, caplog: pytest.LogCaptureFixture
 ) -> None:

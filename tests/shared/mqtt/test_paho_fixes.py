@@ -57,6 +57,7 @@ def test_other_paho_clients_in_the_process_still_get_properties() -> None:
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc to count descriptors")
 @pytest.mark.parametrize("handshake", ["tls", "websocket"])
+@pytest.mark.long
 async def test_a_failed_handshake_leaves_no_socket_open(
     any_broker: RunningBroker, peer: MakePeer, handshake: str, tmp_path
 ) -> None:

@@ -232,6 +232,7 @@ def test_patch_preserves_the_sum_of_many_small_steps() -> None:
 
 
 @pytest.mark.parametrize("budget", [3_000, 5_000, 9_000])
+@pytest.mark.long
 def test_budgeted_patches_fill_the_budget_without_accumulating_drift(budget: int) -> None:
     file, residual, wanted, rng = ZEROS, None, np.zeros(LARGE.parameters), np.random.default_rng(1)
     for _ in range(8):
@@ -245,6 +246,7 @@ def test_budgeted_patches_fill_the_budget_without_accumulating_drift(budget: int
     assert np.std(residual[60_000:]) < np.std(residual[:60_000]) / 10
 
 
+@pytest.mark.long
 def test_a_lifted_sketch_is_sent_as_the_sketch_and_loses_almost_nothing() -> None:
     seed, rng = hashlib.sha256(ZEROS).digest(), np.random.default_rng(1)
     sketches = [

@@ -63,6 +63,7 @@ def test_skellam_samples_pass_chi_square_test(sigma: float) -> None:
 
 @pytest.mark.parametrize("sample", [noise.discrete_gaussian, noise.skellam])
 @pytest.mark.parametrize("sigma", [3.0, 100.0, 8192.0, 20_000.0])
+@pytest.mark.long
 def test_noise_has_zero_mean_and_the_requested_variance(
     sample: Callable[[int, float, bytes], NDArray[np.int64]], sigma: float
 ) -> None:

@@ -98,6 +98,7 @@ def test_openssl_and_libsodium_produce_identical_masked_bodies(monkeypatch: pyte
     assert body() == fast
 
 
+@pytest.mark.long
 def test_every_bit_of_the_header_is_signed(rnd: MaskedRound, update: SignedMessage) -> None:
     raw = update.encode()
     end = update.header.size
@@ -155,6 +156,7 @@ def test_re_signed_body_with_any_flipped_bit_fails_authentication(rnd: MaskedRou
 
 
 @pytest.mark.parametrize("reader", list(Recipient))
+@pytest.mark.long
 def test_re_signed_box_with_any_flipped_bit_fails_authentication(
     rnd: MaskedRound, update: SignedMessage, reader: Recipient
 ) -> None:

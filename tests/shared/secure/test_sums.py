@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any
 
 import numpy as np
+import pytest
 from fleetfed_testing.masked_round import MaskedRound, random_words
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -65,6 +66,7 @@ def tree_sum(each: Case, members: list[int], rng: random.Random) -> Words:
 
 @settings(max_examples=250, deadline=None)
 @given(cases, deliveries, st.randoms(use_true_random=False))
+@pytest.mark.long
 def test_masked_sum_is_exact_for_any_arrival_order_and_tree(
     each: Case, arrivals: list[int], rng: random.Random
 ) -> None:
@@ -92,6 +94,7 @@ def test_masked_sum_is_exact_after_subtracting_uncommitted_updates(
 
 @settings(max_examples=200, deadline=None)
 @given(cases, st.sets(st.integers(0, DEVICES - 1), min_size=1), st.integers(0, DEVICES - 1))
+@pytest.mark.long
 def test_unmasking_with_the_wrong_member_set_does_not_reveal_the_sum(each: Case, members: set[int], other: int) -> None:
     """A coordinator that takes away one mask more or less than the gateway added learns nothing."""
     masked = each.add(each.masked[i] for i in members)
@@ -106,6 +109,7 @@ small = st.builds(LaneLayout, dimension=st.integers(1, 40), lane_bits=st.sampled
 
 @settings(max_examples=60, deadline=None)
 @given(small, st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=6))
+@pytest.mark.long
 def test_secure_aggregation_yields_the_exact_sum_for_any_layout(layout: LaneLayout, seeds: list[int]) -> None:
     """The whole way anew for every case: device, gateway, coordinator, unpacking."""
     rnd = MaskedRound(layout)

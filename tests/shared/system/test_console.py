@@ -110,6 +110,7 @@ def test_coordinator_rejection_is_printed_without_control_characters(
 
 
 @pytest.mark.parametrize("module", ["fleetfed.cli", "fleetfed.gateway", "fleetfed.device"])
+@pytest.mark.long
 def test_command_exits_silently_on_broken_pipe(module: str) -> None:
     reader, writer = os.pipe()
     os.close(reader)

@@ -526,6 +526,7 @@ def test_malformed_timestamp_json_is_rejected(spoil: Callable[[str], str]) -> No
 
 @given(st.data())
 @settings(max_examples=150, deadline=None)
+@pytest.mark.long
 def test_flipped_bit_in_bundle_never_yields_tampered_trust(data: Any) -> None:
     owners = Owners()
     trust = member(owners)
@@ -550,6 +551,7 @@ def test_flipped_bit_in_bundle_never_yields_tampered_trust(data: Any) -> None:
 
 
 @given(st.binary(max_size=300))
+@pytest.mark.long
 def test_arbitrary_bytes_are_rejected_as_a_bundle(data: bytes) -> None:
     trust = member(Owners())
     with pytest.raises(RemoteProtocolError):

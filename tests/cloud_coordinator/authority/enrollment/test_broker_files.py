@@ -76,6 +76,7 @@ def write(enrollment: EnrollmentHarness, *, listed: bool) -> Path:
 
 @pytest.mark.parametrize("listed", LISTED)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.long
 async def test_a_revoked_device_cannot_connect_any_more(enrollment: EnrollmentHarness, kind: str, listed: bool) -> None:
     enrollment.keyring.issue([NewMember(id="broker", role=MemberRole.BROKER, hosts=("localhost",))], now=NOW)
     own = enrollment.keyring.identity_directory("broker") / "tls"

@@ -37,6 +37,7 @@ async def test_connection_without_handshake_is_closed_after_timeout(enrollment: 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 @pytest.mark.parametrize(("addresses", "kept"), [(1, 32), (10, 127), (200, 127)])
+@pytest.mark.long
 async def test_device_enrolls_during_a_flood_of_idle_connections(
     enrollment: EnrollmentHarness, addresses: int, kept: int
 ) -> None:

@@ -85,6 +85,7 @@ async def test_model_similar_to_previous_version_is_published_as_a_patch(world: 
     assert download(world) == other.read_bytes()
 
 
+@pytest.mark.long
 async def test_republished_inference_only_export_is_sent_as_a_patch(world: World, tmp_path: Path) -> None:
     ready, file = zoo.load("digits"), tmp_path / "export.tflite"
     data, table, patches = bytearray(ready.data), ready.card.table, []
@@ -202,6 +203,7 @@ async def status_warnings(world: World) -> str:
 
 
 @pytest.mark.parametrize(("classes", "accuracy", "warns"), [(0, 0.12, True), (0, 0.5, False), (10, 0.12, False)])
+@pytest.mark.long
 async def test_status_warns_only_of_a_trained_head_that_devices_score_near_chance(
     world: World, tmp_path: Path, classes: int, accuracy: float, warns: bool
 ) -> None:
@@ -210,6 +212,7 @@ async def test_status_warns_only_of_a_trained_head_that_devices_score_near_chanc
     assert ("near chance" in await status_warnings(world)) == warns
 
 
+@pytest.mark.long
 async def test_versions_show_their_agreement_and_a_large_fall_only_warns(world: World, tmp_path: Path) -> None:
     built = imported(DIGITS_INT8.read_bytes(), examples=digit_pictures(0, 64)[0], rehearse=True, last_layers=1)
     assert (await world.publish(built.save(tmp_path))).result["metrics"]["agreement"] == 1

@@ -66,6 +66,7 @@ def test_permission_and_operation_tables_cover_every_command() -> None:
 
 
 @pytest.mark.parametrize("role", ROLES)
+@pytest.mark.long
 async def test_commands_are_authorized_by_role_and_denials_are_audited(
     world: World, north: ScriptedGateway, role: str
 ) -> None:

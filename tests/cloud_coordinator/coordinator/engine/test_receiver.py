@@ -90,6 +90,7 @@ async def test_a_reveal_too_large_for_its_plan_is_rejected_by_its_header(round_:
 
 
 @pytest.mark.parametrize("verb", [Verb.PROPOSE, Verb.REVEAL])
+@pytest.mark.long
 async def test_oversized_compressed_body_is_rejected_without_reserving_memory(round_: Open, verb: Verb) -> None:
     """A header may promise half a gigabyte as sent that is ten bytes once decompressed."""
     await round_.propose(round_.north)
@@ -105,6 +106,7 @@ async def test_oversized_compressed_body_is_rejected_without_reserving_memory(ro
 
 @pytest.mark.parametrize("payload", [b"", b"x", random.Random(1).randbytes(40), b"FFC1" + bytes(60)])
 @pytest.mark.parametrize("verb", [Verb.PROPOSE, Verb.REVEAL, Verb.DEVICE_COUNT, Verb.STATE, Verb.NEED])
+@pytest.mark.long
 async def test_garbage_payload_leaves_coordinator_state_unchanged(round_: Open, verb: Verb, payload: bytes) -> None:
     if verb is Verb.STATE and not payload:
         return

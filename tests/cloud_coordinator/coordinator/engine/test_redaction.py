@@ -36,6 +36,7 @@ async def read_everything(world: World, role: str) -> str:
 
 @pytest.mark.parametrize("monitor", ["accuracy", "recall"])
 @pytest.mark.parametrize("role", ["viewer", "site operator", "operator"])
+@pytest.mark.long
 async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: str, monitor: str) -> None:
     world, north = await started(tmp_path, every=1)
     world.coordinator.context.verifier.policy = UNRESTRICTED

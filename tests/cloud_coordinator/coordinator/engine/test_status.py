@@ -51,6 +51,7 @@ async def test_a_catch_up_is_reported_before_missing_members(world: World) -> No
     ("kind", "problem", "asks"),
     [("classifier", "data_missing", True), ("classifier", "no_runtime", False), ("detector", "data_missing", False)],
 )
+@pytest.mark.long
 async def test_waiting_rounds_ask_for_labels_only_if_devices_lack_a_classifiers_examples(
     world: World, north: ScriptedGateway, tmp_path: Path, kind: str, problem: str, asks: bool
 ) -> None:

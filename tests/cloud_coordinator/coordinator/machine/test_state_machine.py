@@ -530,6 +530,7 @@ _places = {"abort": {State.COLLECTING}, "start": _between, "stored": {State.STEP
 
 
 @given(st.data())
+@pytest.mark.long
 def test_any_event_sequence_keeps_invariants_and_commits_devices_once(data: st.DataObject) -> None:
     driver = Driver(machine(quorum_minimum=2, cohort_cap=4))
     driver.feed(events.Started(), fleet("a", "b"))

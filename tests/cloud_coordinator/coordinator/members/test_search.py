@@ -59,6 +59,7 @@ def garbage(*devices: str, every: int = 1) -> Fault:
     ("sites", "rounds", "lost"),
     [({"a": 6}, 7, 6), ({"a": 10}, 13, 5), ({"a": 100}, 22, 8), ({"a": 1000}, 31, 11), ({"a": 6, "b": 9}, 14, 8)],
 )
+@pytest.mark.long
 def test_one_garbage_device_is_found_and_all_others_return(sites: dict[str, int], rounds: int, lost: int) -> None:
     devices = sorted(Gateway(**sites).roster.devices, reverse=True)
     for faulty in devices[:: 1 + len(devices) ** 2 // 3000]:

@@ -46,6 +46,7 @@ async def warnings(world: World) -> str:
 
 
 @pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.long
 async def test_a_garbage_device_is_named_and_its_site_counts_again(world: World, restart: bool) -> None:
     gateway, counts = ScriptedGateway(world.fleet, "north", DEVICES[:4]), []
     await world.join(gateway)

@@ -58,6 +58,7 @@ def plan_of(settings: PrivacyConfig, *, sizes: tuple[int, ...] = (3000, 62), coh
 
 @pytest.mark.parametrize("mechanism", list(Mechanism))
 @pytest.mark.parametrize("dimension", [70, 3062, 582_026])
+@pytest.mark.long
 def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimension: int) -> None:
     settings = replace(KINDS[mechanism], clip=0.7)
     plan = plan_of(settings, sizes=(dimension - 7, 7))

@@ -32,6 +32,7 @@ def test_planned_noise_matches_dp_accounting() -> None:
     assert found["warnings"] == []
 
 
+@pytest.mark.long
 def test_plan_reports_the_threat_model_of_each_mechanism() -> None:
     for config, knows in (
         (CoordinatorNoise(participations=12), "exact sums"),
@@ -56,6 +57,7 @@ def test_plan_reports_the_threat_model_of_each_mechanism() -> None:
         assert ("brokers" in found["honest"]) == plain
 
 
+@pytest.mark.long
 def test_larger_budget_gives_lower_noise_to_signal_ratio() -> None:
     rows = planner.compare(CoordinatorNoise(participations=16), FLEET)
     ratios = [row["noise_to_signal_run"] for row in rows]

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import write_model
@@ -20,6 +21,7 @@ from tests.cloud_coordinator.coordinator.plain_round import Open
 from tests.cloud_coordinator.coordinator.retained import download
 
 
+@pytest.mark.long
 async def test_obsolete_chunks_are_cleared_and_a_newcomer_always_gets_the_model(tmp_path: Path) -> None:
     world = World(
         tmp_path,

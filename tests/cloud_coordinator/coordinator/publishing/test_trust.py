@@ -104,6 +104,7 @@ async def test_bundle_not_signed_by_owners_is_rejected_without_changes(trusting:
     assert (await trusting.world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())).error == ""
 
 
+@pytest.mark.long
 async def test_status_reports_expiring_and_stale_trust_metadata(trusting: Trusting) -> None:
     status = (await trusting.world.ask(Command.ROUND_STATUS)).result["trust"]
     assert (status["stale"], status["warnings"], status["versions"]["root"]) == (False, [], 1)

@@ -23,6 +23,7 @@ async def status(world: World) -> dict[str, Any]:
 
 @pytest.mark.parametrize("before", [State.IDLE, State.PAUSED, State.FINISHED])
 @pytest.mark.parametrize("end", ["evaluated", "expired", "aborted"])
+@pytest.mark.long
 async def test_an_evaluation_changes_neither_model_nor_run(tmp_path: Path, before: State, end: str) -> None:
     world, north = await started(tmp_path)
     if before is not State.IDLE:
@@ -97,6 +98,7 @@ async def test_device_scores_roll_back_a_release_that_passed_validation(tmp_path
 
 
 @pytest.mark.parametrize("retrain", [False, True])
+@pytest.mark.long
 async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -> None:
     world, north = await started(tmp_path)
     north.answers, north.correct = {"profile": (0.2, 0.2, 0.2, 0.2, 0.2, *INPUTS)}, 9

@@ -35,6 +35,7 @@ def server() -> Iterator[PostgreSQL]:
         *(pytest.param(*each, marks=pytest.mark.slow) for each in (("pg", "pg"), ("sqlite", "pg"), ("pg", "sqlite"))),
     ],
 )
+@pytest.mark.long
 async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
     start: Start, tmp_path: Path, request: pytest.FixtureRequest, source: str, target: str
 ) -> None:

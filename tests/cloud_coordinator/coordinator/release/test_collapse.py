@@ -47,6 +47,7 @@ async def test_a_collapse_pauses_rounds_and_restores_the_last_good_version(fleet
     assert named(fleet.world) == [4]
 
 
+@pytest.mark.long
 async def test_a_lasting_collapse_is_released_only_if_an_operator_names_it(unguarded: Fleet) -> None:
     world = unguarded.world
     await score(unguarded, 0.9, 0.9, 0.9, *[0.5] * 22)
@@ -75,6 +76,7 @@ async def trained(tmp_path: Path) -> AsyncIterator[Fleet]:
     await made.world.close()
 
 
+@pytest.mark.long
 async def test_the_status_names_a_rollback_after_which_releases_resume(trained: Fleet) -> None:
     await run(trained, 0.1, 0.1, stop_at_divergence=False)
     assert "`fleetfed model rollback 4`" in await trained.warnings()
@@ -85,6 +87,7 @@ async def test_the_status_names_a_rollback_after_which_releases_resume(trained: 
     assert named(trained.world) == [9]
 
 
+@pytest.mark.long
 async def test_a_rollback_to_an_older_version_is_released_once_it_has_caught_up(trained: Fleet) -> None:
     assert (await trained.world.ask(Command.MODEL_ROLLBACK, version=1)).error == ""
     await run(trained, 0.7, 0.8)
@@ -94,6 +97,7 @@ async def test_a_rollback_to_an_older_version_is_released_once_it_has_caught_up(
     assert (named(trained.world), await trained.warnings()) == ([8], "")
 
 
+@pytest.mark.long
 async def test_a_model_that_an_unchecked_run_left_guessing_pauses_the_next_run(trained: Fleet) -> None:
     await run(trained, 0.9, 0.1, 0.1, stop_at_divergence=False, training={"learning_rate": 5.0})
     await run(trained, 0.1, stop_at_divergence=True, training={"learning_rate": 0.05})
@@ -114,6 +118,7 @@ async def test_one_score_of_a_pretrained_model_blocks_a_version_that_guesses(ung
 
 
 @pytest.mark.parametrize("honest_before", [1, 6])
+@pytest.mark.long
 async def test_one_false_high_score_neither_pauses_rounds_nor_blocks_a_release(
     fleet: Fleet, honest_before: int
 ) -> None:
@@ -132,6 +137,7 @@ async def test_a_false_high_score_of_random_weights_pauses_nothing(fleet: Fleet,
 
 
 @pytest.mark.parametrize("later", [[0.4], [0.7] * 4])
+@pytest.mark.long
 async def test_a_trained_first_model_that_round_1_ruins_stays_released(fleet: Fleet, later: list[float]) -> None:
     await score(fleet, 0.96, *later)
     assert (fleet.world.state(), named(fleet.world)) == (State.PAUSED, [1])
@@ -164,6 +170,7 @@ async def release_after_a_collapsed_one(fleet: Fleet, accuracy: float) -> None:
 
 
 @pytest.mark.parametrize("accuracy", [0.2, 0.6])
+@pytest.mark.long
 async def test_a_rollback_does_not_lead_to_a_collapsed_release(unguarded: Fleet, accuracy: float) -> None:
     await release_after_a_collapsed_one(unguarded, accuracy)
     answer = await unguarded.world.ask(Command.RELEASE_ROLLBACK)
@@ -172,6 +179,7 @@ async def test_a_rollback_does_not_lead_to_a_collapsed_release(unguarded: Fleet,
 
 
 @pytest.mark.parametrize(("accuracy", "used"), [(0.6, 4), (0.8, 3)])
+@pytest.mark.long
 async def test_holdbacks_restore_the_previous_release_unless_it_has_collapsed(
     unguarded: Fleet, accuracy: float, used: int
 ) -> None:

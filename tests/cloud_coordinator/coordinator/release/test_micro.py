@@ -62,6 +62,7 @@ async def published(world: World) -> tuple[int, int, bytes]:
     return version, decided, b"".join(chunks)
 
 
+@pytest.mark.long
 async def test_releases_and_rollbacks_replace_the_export_and_canaries_do_not(world: World) -> None:
     second = make_inference_file(release(world, 2))
     version, first_decision, file = await published(world)
@@ -92,6 +93,7 @@ async def test_a_release_that_is_replaced_before_its_export_is_not_published(wor
     assert len(world.sent.on(world.topics.broadcast(Broadcast.MICRO))) == before + 1
 
 
+@pytest.mark.long
 async def test_restart_republishes_the_release_and_clears_stale_chunks(world: World) -> None:
     release(world, 2)
     await world.settle()

@@ -71,6 +71,7 @@ async def test_promoting_an_unmeasured_version_lifts_a_held_out_block(tmp_path: 
 
 
 @pytest.mark.parametrize("sites", [1, 3])
+@pytest.mark.long
 async def test_a_lower_score_at_one_site_does_not_block_secure_rounds_or_releases(tmp_path: Path, sites: int) -> None:
     fleet = Fleet(tmp_path, sites)
     await fleet.rounds(2)
@@ -95,6 +96,7 @@ async def test_a_changed_validation_set_replaces_the_baselines(tmp_path: Path, m
 
 
 @pytest.mark.parametrize(("rate", "state"), [(0.05, State.COLLECTING), (5.0, State.PAUSED)])
+@pytest.mark.long
 async def test_a_restored_version_with_a_high_loss_resumes_unless_settings_changed(
     tmp_path: Path, rate: float, state: State
 ) -> None:

@@ -31,6 +31,7 @@ async def open_rounds(world: World, devices: list[str], count: int) -> AsyncIter
         await world.pass_time(60_000)
 
 
+@pytest.mark.long
 async def test_client_selection_always_reaches_quorum_minimum(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=plain_rounds(weight_cap=50, fraction=0.5, quorum_minimum=5))
     devices = [f"d-{number}" for number in range(10)]

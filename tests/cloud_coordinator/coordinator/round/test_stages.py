@@ -103,6 +103,7 @@ async def test_a_hold_that_arrives_while_a_release_is_prepared_prevents_that_rel
 
 
 @pytest.mark.parametrize(("rounds", "kept"), [(0, [1, 7, 8, 9, 10]), (12, [*range(1, 11)])])
+@pytest.mark.long
 async def test_history_is_trimmed_unless_a_run_of_fixed_length_counts_it(
     tmp_path: Path, rounds: int, kept: list[int]
 ) -> None:

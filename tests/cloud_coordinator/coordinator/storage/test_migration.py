@@ -31,6 +31,7 @@ def add_migration(monkeypatch: pytest.MonkeyPatch, directory: Path, *statements:
     monkeypatch.setattr(tables, "COMPATIBLE_SCHEMA", SCHEMA + 1)
 
 
+@pytest.mark.long
 def test_scripts_create_the_same_tables_as_a_new_database_has(url: str) -> None:
     assert ScriptDirectory(str(migration.SCRIPTS)).get_heads() == [str(SCHEMA)]
     with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
@@ -40,6 +41,7 @@ def test_scripts_create_the_same_tables_as_a_new_database_has(url: str) -> None:
 
 
 @pytest.mark.parametrize("failing", ["backup", "script"])
+@pytest.mark.long
 def test_failed_backup_or_script_leaves_the_database_unchanged(
     store: CoordinatorStore, url: str, blobs: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:

@@ -61,6 +61,7 @@ async def is_warned(world: World) -> bool:
 
 
 @pytest.mark.parametrize("database", ["empty.db", "older.db"])
+@pytest.mark.long
 async def test_non_owner_database_never_deletes_objects(trained: World, database: str) -> None:
     before = stored(trained)
     await switch_to(trained, database)
@@ -77,6 +78,7 @@ async def test_non_owner_database_never_deletes_objects(trained: World, database
     assert not (await trained.ask(Command.MODEL_ROLLBACK, version=2)).error
 
 
+@pytest.mark.long
 async def test_an_empty_database_does_not_adopt_objects_whose_owner_file_is_corrupt(trained: World) -> None:
     (place(trained) / "owner").write_bytes(b"")
     before = stored(trained)
@@ -88,6 +90,7 @@ async def test_an_empty_database_does_not_adopt_objects_whose_owner_file_is_corr
     assert stored(trained) == before
 
 
+@pytest.mark.long
 async def test_a_claim_lets_a_database_delete_objects_but_no_other_files(trained: World) -> None:
     (notes := place(trained) / "notes".ljust(64, "_")).touch()
     before = stored(trained)
@@ -98,6 +101,7 @@ async def test_a_claim_lets_a_database_delete_objects_but_no_other_files(trained
     assert not await is_warned(trained)
 
 
+@pytest.mark.long
 async def test_restoring_an_older_backup_loses_no_object(trained: World) -> None:
     before = stored(trained)
     await switch_to(trained, "state/coordinator.db")
@@ -109,6 +113,7 @@ async def test_restoring_an_older_backup_loses_no_object(trained: World) -> None
 
 
 @pytest.mark.parametrize(("name", "said"), [("older.tar", "holds version 3"), ("state/coordinator.db", "not a valid")])
+@pytest.mark.long
 async def test_a_backup_replaces_only_an_earlier_backup(trained: World, name: str, said: str) -> None:
     write_backup(trained.config, trained.directory / "older.tar", now=1)
     await switch_to(trained, "older.db")

@@ -118,6 +118,7 @@ async def test_holdout_divergence_restores_the_last_good_version(world: World, n
     assert world.manifest().parent == restored.version
 
 
+@pytest.mark.long
 async def test_divergence_report_names_the_device_with_outsized_update_norm(
     world: World, north: ScriptedGateway
 ) -> None:

@@ -53,6 +53,7 @@ async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("found", "public"), [(0, 0.9), (1, 0.89)])
+@pytest.mark.long
 async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
     tmp_path: Path, found: int, public: float
 ) -> None:

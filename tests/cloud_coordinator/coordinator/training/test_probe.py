@@ -36,6 +36,7 @@ JUNK = bytes(len(GOOD.data))
         ),
     ],
 )
+@pytest.mark.long
 async def test_model_that_fails_the_probe_is_not_published(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: BuiltModel, seconds: float, said: str
 ) -> None:

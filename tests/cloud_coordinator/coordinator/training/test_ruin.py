@@ -125,6 +125,7 @@ def test_normal_non_iid_training_ruins_no_version(series: str) -> None:
 
 
 @pytest.mark.parametrize(("sizes", "accuracy"), [((4,), 0.8), ((4,), 0.1), ((4, 4), 0.8)])
+@pytest.mark.long
 async def test_ruined_versions_are_discarded_until_the_search_names_the_device(
     world: World, sizes: tuple[int, ...], accuracy: float
 ) -> None:

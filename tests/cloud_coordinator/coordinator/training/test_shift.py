@@ -54,6 +54,7 @@ async def fleet(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
     await made.world.close()
 
 
+@pytest.mark.long
 async def test_a_harder_season_neither_blocks_releases_nor_pauses_rounds(fleet: Fleet) -> None:
     await fleet.world.restart()
     for error, release in ((4, 7), (4, 10), (1, 13)):
@@ -73,6 +74,7 @@ async def test_a_harder_season_lowers_the_expected_accuracy(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("errors", "release"), [((2, 3.5, 3.5, 3.5), 4), ((2, 2, 2, 3.5), 7)], ids=["first", "last"])
+@pytest.mark.long
 async def test_damage_from_one_round_stays_unreleased_in_the_next_run(
     fleet: Fleet, errors: tuple[float, ...], release: int
 ) -> None:
@@ -82,6 +84,7 @@ async def test_damage_from_one_round_stays_unreleased_in_the_next_run(
     assert "releases are blocked" in await fleet.warnings()
 
 
+@pytest.mark.long
 async def test_a_wrong_learning_rate_in_a_new_season_pauses_the_schedule_and_is_named(fleet: Fleet) -> None:
     await fleet.world.ask(Command.ROUND_START, training={"learning_rate": 5.0})
     await report(fleet, 2, 5, 5, 5)
@@ -98,6 +101,7 @@ async def test_a_slow_decay_over_several_runs_is_blocked(fleet: Fleet) -> None:
 
 
 @ONE_SUM
+@pytest.mark.long
 async def test_seasons_that_come_and_go_hide_no_slow_decay(fleet: Fleet) -> None:
     await next_week(fleet, 4, 4, 4, 4)
     await next_week(fleet, 1, 1.15, 1.3, 1.3)
@@ -125,6 +129,7 @@ async def test_one_false_low_error_at_the_start_of_a_run_blocks_nothing(fleet: F
 
 
 @THREE_SUMS
+@pytest.mark.long
 async def test_one_lying_sum_of_three_cannot_fake_a_season(fleet: Fleet) -> None:
     await wait(fleet, WEEK)
     await fleet.rounds(1, holdout_score=100.0)

@@ -100,6 +100,7 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 
 
 @SITES
+@pytest.mark.long
 async def test_one_forged_perfect_score_neither_blocks_releases_nor_ends_run(make: Make, count: int) -> None:
     fleet = make(count, target=0.99)
     await fleet.rounds(1)
@@ -111,6 +112,7 @@ async def test_one_forged_perfect_score_neither_blocks_releases_nor_ends_run(mak
 
 
 @SITES
+@pytest.mark.long
 async def test_default_settings_cause_no_warning(make: Make, count: int) -> None:
     fleet = make(count, every=5)
     await fleet.rounds(7)
@@ -118,6 +120,7 @@ async def test_default_settings_cause_no_warning(make: Make, count: int) -> None
 
 
 @LYING_SITES
+@pytest.mark.long
 async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=5)
     await fleet.rounds(3)
@@ -128,6 +131,7 @@ async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: 
 
 
 @LYING_SITES
+@pytest.mark.long
 async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=2)
     await fleet.rounds(3)
@@ -138,6 +142,7 @@ async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make
 
 
 @LYING_SITES
+@pytest.mark.long
 async def test_drift_alarm_is_raised_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=100, drift=DriftConfig())
     await fleet.rounds(1)
@@ -153,6 +158,7 @@ async def test_single_sum_can_reach_the_target_if_minimum_sums_is_one(make: Make
 
 
 @SITES
+@pytest.mark.long
 async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_warning(make: Make, count: int) -> None:
     async def clips_after(**claim: Any) -> tuple[tuple[float, ...], str]:
         fleet = make(count)
@@ -179,6 +185,7 @@ async def test_forged_reports_never_narrow_the_clips_and_widen_them_only_with_a_
         (2, {"weight": 30, "examples": 30}, False),
     ],
 )
+@pytest.mark.long
 async def test_total_weight_of_a_single_sum_causes_a_warning_if_it_jumps_or_exceeds_the_examples(
     make: Make, honest_rounds: int, claim: dict[str, Any], warns: bool
 ) -> None:
@@ -189,6 +196,7 @@ async def test_total_weight_of_a_single_sum_causes_a_warning_if_it_jumps_or_exce
 
 
 @SITES
+@pytest.mark.long
 async def test_new_data_that_lowers_the_score_of_one_site_blocks_no_release(make: Make, count: int) -> None:
     fleet = make(count)
     await fleet.rounds(2)
@@ -207,6 +215,7 @@ async def test_blocked_releases_are_listed_as_a_limit_until_the_new_data_is_lear
     assert "release.tolerance" not in await fleet.warnings()
 
 
+@pytest.mark.long
 async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:
     fleet = make(3)
     await fleet.rounds(1)

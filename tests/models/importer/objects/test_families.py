@@ -32,6 +32,7 @@ def released(built, file):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.long
 def test_named_classes_learn_and_the_scores_of_the_other_stay_the_same(family) -> None:
     built = imported(original(family), train_classes=["0", "2"], last_layers=1, input_range=(0, 1))
     pictures, y = squares(30, seed=1)
@@ -80,11 +81,13 @@ def test_pictures_without_labels_end_false_alarms() -> None:
     assert after < 0.4 < before
 
 
+@pytest.mark.long
 def test_yolo_with_boxes_in_pixels_gives_the_same_candidates() -> None:
     built, usual = imported(yolo(in_pixels=True), train_classes=["0"], input_range=(0, 1)), model("yolo")
     np.testing.assert_allclose(released(built, built.data).infer(X), released(usual, usual.data).infer(X), atol=1e-5)
 
 
+@pytest.mark.long
 def test_rehearsal_has_the_originals_detections_and_its_agreement_shows_forgetting() -> None:
     taught = write_back(trained(model()), model().card).data
     built = imported(taught, train_classes=["0", "2"], input_range=(0, 1), examples=PICTURES, rehearse=True)
@@ -94,6 +97,7 @@ def test_rehearsal_has_the_originals_detections_and_its_agreement_shows_forgetti
     assert measure_agreement(trained(built, 0 * Y), built.card)["agreement"] < 0.6
 
 
+@pytest.mark.long
 def test_label_map_may_begin_with_the_background(tmp_path) -> None:
     (tmp_path / "labels.txt").write_text("\n".join(["???", *NAMES]))
     objects = imported(ssd(), nearby_labels=tmp_path / "labels.txt", train_classes=["Green"]).card.objects
