@@ -73,6 +73,9 @@ def _read_marker(path: Path) -> tuple[int, str] | None:
 
 def _predates_marker(directory: Path) -> bool:
     """Return whether a build without markers wrote the directory. One that has only lost its marker stays usable."""
+    # Those builds had no tasks, and a new task gets its marker only at the next start.
+    if directory.parent.name == "tasks":
+        return False
     try:
         return re.search(rb'"fleetfed-\w+ 0\.1\.', (directory / "status.json").read_bytes()) is not None
     except OSError:
