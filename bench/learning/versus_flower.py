@@ -27,7 +27,7 @@ from fleetfed.shared.data.dataset import Dataset
 
 DEVICES = 5
 FRAMEWORK = "ai-edge-litert>=2.1,<3"
-MOST_EXAMPLES = 1000
+MAX_EXAMPLES = 1000
 """The default limit of a device's weight in both systems."""
 
 Column = dict[str, str]
@@ -74,8 +74,8 @@ def main() -> None:
     parser.add_argument("--examples", type=int, default=600, help="training examples per device")
     parser.add_argument("--seed", type=int, default=1, help="seed of the initial weights and of the partition")
     options = parser.parse_args()
-    if options.examples % CARD.batch or not 0 < options.examples <= MOST_EXAMPLES:
-        parser.error(f"--examples must be a multiple of {CARD.batch}, from {CARD.batch} to {MOST_EXAMPLES}")
+    if options.examples % CARD.batch or not 0 < options.examples <= MAX_EXAMPLES:
+        parser.error(f"--examples must be a multiple of {CARD.batch}, from {CARD.batch} to {MAX_EXAMPLES}")
     test = mnist.load(options.mnist, "test")
     with tempfile.TemporaryDirectory() as directory:
         job = Job(
