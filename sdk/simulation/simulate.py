@@ -167,10 +167,10 @@ def simulate(
         trainer = clients
         named = dict.fromkeys(named, ())
     devices = _devices(named, device_labels or {}, defaults)
-    strategy, optimizer = _strategy_or_optimizer(server)
+    strategy, server_table = _strategy_or_optimizer(server)
     sites = Counter(device.labels.get(SITE) for device in devices)
     table = _with_defaults(given, list(sites.values()), combines=combine is not None)
-    tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
+    tables = as_toml({"rounds": table, "optimizer": server_table, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = build(CoordinatorConfig, unused | tables, where="simulate")
     chosen = {

@@ -80,7 +80,7 @@ def main() -> None:
         if sys.argv[1:] and make.__name__ not in sys.argv:
             continue
         keras.utils.set_random_seed(1)
-        made = build(make(), name=make.__name__, task=task)
+        made = build(make(), name=make.__name__, objective=task)
         path = Path(__file__).with_name(f"task_{make.__name__}.card")
         card = made.card
         if card.scales_on_device:
