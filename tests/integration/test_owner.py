@@ -59,6 +59,10 @@ async def test_device_owner_can_set_a_policy_floor_consent_pause_and_withdraw(tm
         assert await contributors(fleet, 5) == others
 
         await run_module("device", "resume", "--config", config)
+        # `start_when` gives up on a device whose restart takes more than 15 seconds.
+        async with asyncio.timeout(PATIENCE):
+            while (await fleet.ask(Command.FLEET_LIST))["devices_ready"] != 3:  # noqa: ASYNC110 - the list lags
+                await asyncio.sleep(0.2)
         await fleet.begin(start_when=3, **secure)
         assert await contributors(fleet, 6) == fleet.devices
 
