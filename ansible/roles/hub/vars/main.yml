@@ -1,6 +1,7 @@
 ---
 hub_arguments: >-
-  {{ ['--hub'] | product([hub_address] + hub_other_names) | flatten + ['--port', hub_port, '--broker-port', hub_broker_port, '--existing-broker', hub_existing_broker] }}
+  {{ ['--hub'] | product([hub_address] + hub_other_names) | flatten
+     + ['--port', hub_port, '--broker-port', hub_broker_port, '--existing-broker', hub_existing_broker] }}
 hub_operator:
   identity: keys/identities/operator
   hub: https://{{ '[%s]' % hub_address if ':' in hub_address else hub_address }}:{{ hub_port }}
