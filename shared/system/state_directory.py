@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import shutil
@@ -73,12 +74,11 @@ def _read_marker(path: Path) -> tuple[int, str] | None:
 
 def _predates_marker(directory: Path) -> bool:
     """Return whether a build without markers wrote the directory. One that has only lost its marker stays usable."""
-    # Those builds had no tasks, and a new task gets its marker only at the next start.
-    if directory.parent.name == "tasks":
-        return False
     try:
-        return re.search(rb'"fleetfed-\w+ 0\.1\.', (directory / "status.json").read_bytes()) is not None
-    except OSError:
+        # The file also has the versions that other members claim, which must not count.
+        software = json.loads((directory / "status.json").read_bytes())["software"]
+        return re.match(r"fleetfed-\w+ 0\.1\.", software) is not None
+    except (OSError, ValueError, KeyError, TypeError):
         return False
 
 

@@ -9,7 +9,7 @@ import signal
 import threading
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
@@ -22,6 +22,7 @@ from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import lock_directory, write_unsynced
+from fleetfed.shared.system.state_directory import MARKER, task_directory
 from fleetfed.shared.trust.certificates import Role
 
 
@@ -63,6 +64,9 @@ class Idler(Service):
     def collect(self) -> Samples:
         return Samples(MetricSource.GATEWAY)
 
+    def make_task(self, name: str) -> Self:
+        return type(self)(task_directory(self.directory, name))
+
     def written(self) -> dict[str, Any]:
         path = self.directory / STATUS_FILE
         return dict(json.loads(path.read_text())) if path.exists() else {}
@@ -81,6 +85,14 @@ async def test_service_writes_its_status_and_shuts_down_gracefully(tmp_path: Pat
     last = idler.written()
     assert last["story"] == idler.story
     assert (last["role"], last["id"], last["pid"]) == ("gateway", "g-north", os.getpid())
+
+
+async def test_a_task_that_is_added_to_a_running_process_gets_the_format_marker(tmp_path: Path) -> None:
+    service = Idler(tmp_path)
+    service.task_names = ("camera",)
+    service.stop()
+    await service.run()
+    assert (tmp_path / "tasks" / "camera" / MARKER).exists()
 
 
 async def test_idle_service_stays_healthy_and_rewrites_its_status_only_after_a_change(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system import state_directory
 from fleetfed.shared.system.files import add_checksum
 from fleetfed.shared.system.state_directory import check_format
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT, software_version
 
 
 @pytest.mark.parametrize("replaceable", [None, ["*"]])
@@ -28,6 +29,13 @@ def test_a_directory_of_an_unreleased_format_is_rejected_and_left_unchanged(
     with pytest.raises(StorageError, match=r"before the first release .* set up the fleet again"):
         check_format(tmp_path, replaceable=replaceable)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {name: content}
+
+
+def test_a_directory_that_lost_its_marker_stays_usable_whatever_version_a_member_claims(tmp_path: Path) -> None:
+    status = {"software": software_version("gateway"), "members": [{"software": "fleetfed-device 0.1.0"}]}
+    (tmp_path / "status.json").write_text(json.dumps(status))
+    check_format(tmp_path, replaceable=None)
+    assert (tmp_path / "format").exists()
 
 
 def test_irreplaceable_state_of_a_later_format_is_rejected_with_its_version(tmp_path: Path) -> None:
