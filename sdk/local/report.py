@@ -119,7 +119,7 @@ class Report:
         device_model_sha256: hash of each device's final model file.
         seconds: duration of the whole run, including set-up and stop.
         setup_seconds: seconds until the first round opened.
-        mode: value of `privacy.Level`.
+        mode: value of the `Mode`.
         who_learned_what: description of who could read what.
         comparison: the run and its baselines. The file has it only with ``--compare``.
     """
