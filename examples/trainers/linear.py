@@ -24,8 +24,6 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.device import Trained, TrainingData
-
 FEATURES, CLASSES = 64, 10
 RATE, BATCH = 0.1, 16
 
@@ -34,6 +32,9 @@ class LinearTrainer:
     """Multinomial logistic regression by gradient descent."""
 
     def __init__(self, settings):
+        # The coordinator imports this file too, and its container image has no fleetfed.device.
+        from fleetfed.device import TrainingData
+
         self.data = TrainingData(settings.data)
 
     def prepare(self, card):
@@ -43,6 +44,8 @@ class LinearTrainer:
 
     def train(self, task):
         """Return what the weights have become on this device's data."""
+        from fleetfed.device import Trained
+
         training, _ = self.data.read(None)
         weights = task.tensors()
         losses = []

@@ -11,8 +11,6 @@ from pathlib import Path
 import numpy as np
 from sklearn.neural_network import MLPClassifier
 
-from fleetfed.device import Trained, TrainingData
-
 FEATURES, CLASSES = 64, 10
 
 
@@ -39,6 +37,9 @@ class NetworkTrainer:
     """What the device calls in each round."""
 
     def __init__(self, settings):
+        # The coordinator imports this file too, and its container image has no fleetfed.device.
+        from fleetfed.device import TrainingData
+
         self.data = TrainingData(settings.data)
 
     def prepare(self, card):
@@ -48,6 +49,8 @@ class NetworkTrainer:
 
     def train(self, task):
         """Return what the weights have become on this device's data."""
+        from fleetfed.device import Trained
+
         training, _ = self.data.read(None)
         model = network()
         load_tensors(model, task.tensors())

@@ -35,6 +35,15 @@ def example(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     sys.modules.pop(name, None)
 
 
+@pytest.mark.parametrize(("example", "needs"), [("linear", "numpy"), ("sklearn_net", "sklearn")], indirect=["example"])
+def test_example_evaluator_loads_without_the_device_package(
+    example: str, needs: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip(needs)
+    monkeypatch.setitem(sys.modules, "fleetfed.device", None)
+    assert callable(runpy.run_module(example)["measure"])
+
+
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.parametrize(
