@@ -73,9 +73,7 @@ nav:
       - tutorials/local-fleet.md
       - tutorials/your-model.md
       - tutorials/deployed-model.md
-      - tutorials/vibration.md
       - tutorials/wrist.md
-      - tutorials/robots.md
       - tutorials/raspberry-pi.md
       - tutorials/from-flower.md
   - How-to guides:

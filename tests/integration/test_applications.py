@@ -1,4 +1,4 @@
-"""Covers `docs/tutorials/wrist.md` and `robots.md`: each leads from raw data to an application in 40 lines."""
+"""Covers `docs/tutorials/wrist.md` and `examples/robots.md`: each leads from raw data to an application in 40 lines."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from fleetfed_testing.documents import ROOT, File, Reader, steps
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
 
-def follow(name: str, directory: Path) -> list[str]:
-    """Follow a tutorial; return what its application prints each time."""
+def follow(path: str, directory: Path) -> list[str]:
+    """Follow a document; return what its application prints each time."""
     pytest.importorskip("tensorflow")
-    page = list(steps(ROOT / "docs" / "tutorials" / name))
+    page = list(steps(ROOT / path))
     # The first line of a block names its file.
     assert sum(len(step.text.splitlines()) - 1 for step in page if isinstance(step, File)) <= 40
     with Reader(directory) as reader:
@@ -26,7 +26,7 @@ def follow(name: str, directory: Path) -> list[str]:
 
 def test_wrist_example_learns_activities_within_its_privacy_budget(tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting")
-    (printed,) = follow("wrist.md", tmp_path)
+    (printed,) = follow("docs/tutorials/wrist.md", tmp_path)
     fleet = tmp_path / "fleet"
     assert json.loads((fleet / "report.json").read_text())["final_accuracy"] > 0.85
     lines = zip(printed.splitlines(), ("typing", "walking", "running"), strict=True)
@@ -37,7 +37,8 @@ def test_wrist_example_learns_activities_within_its_privacy_budget(tmp_path: Pat
 
 
 def test_robot_example_detects_an_obstacle_seen_only_by_other_robots(tmp_path: Path) -> None:
-    before, after = (re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", text) for text in follow("robots.md", tmp_path))
+    printed = follow("examples/robots.md", tmp_path)
+    before, after = (re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", text) for text in printed)
     assert before[-1][1] != "cable"
     assert [label for _, label, _ in after] == ["crate", "pole", "cable"]
     boxes = np.array([(true.split(), found.split()) for true, _, found in after], float)

@@ -1,4 +1,4 @@
-"""Covers `docs/tutorials/vibration.md`: its scripts detect faults with default settings."""
+"""Covers `examples/vibration.md`: its scripts detect faults with default settings."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ import pytest
 from fleetfed_testing.documents import ROOT, File, Reader, steps
 from fleetfed_testing.waiting import PATIENCE
 
-PAGE = ROOT / "docs" / "tutorials" / "vibration.md"
-RARE_FAULT = Path(__file__).with_name("rare_fault.md")
+PAGE = ROOT / "examples" / "vibration.md"
+SECOND_PART = "## Deploy a classifier"
 
 
-def test_the_tutorial_needs_at_most_40_lines_of_code() -> None:
-    lines = [line for step in steps(PAGE) for line in (step.text if isinstance(step, File) else step.line).splitlines()]
+@pytest.mark.parametrize("part", [{"last": SECOND_PART}, {"first": SECOND_PART}])
+def test_each_part_of_the_example_needs_at_most_40_lines_of_code(part: dict[str, str]) -> None:
+    lines = []
+    for step in steps(PAGE, **part):
+        lines += (step.text if isinstance(step, File) else step.line).splitlines()
     assert sum(bool(line.partition("#")[0].strip()) for line in lines) <= 40
 
 
@@ -24,7 +27,7 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
     # One command builds the model and runs all rounds.
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in steps(PAGE))
+        output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
     assert "Each device standardizes the inputs" in output
     assert "Warning" not in output
     assert re.search(r"Error [\d.]+ after 20 rounds", output)
@@ -41,7 +44,7 @@ def test_a_fault_that_one_of_20_machines_records_is_recognized_on_another(
 ) -> None:
     monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
     with Reader(tmp_path) as reader:
-        output = "".join(reader.follow(step) for step in (next(steps(PAGE)), *steps(RARE_FAULT)))
+        output = "".join(reader.follow(step) for step in (next(steps(PAGE)), *steps(PAGE, first=SECOND_PART)))
     assert (tmp_path / "plant/coordinator/validation.npz").exists(), "or no score would decide the release"
     before, after = map(int, re.findall(r"bearing: (\d+) of 100", output))
     assert before <= 5, output

@@ -27,6 +27,7 @@ DOCUMENTS: Final = [
     ROOT / "SECURITY.md",
     ROOT / "bench" / "README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "examples").glob("*.md")),
 ]
 PROGRAMS: Final[dict[str, Callable[[list[str]], object]]] = {
     "fleetfed": lambda words: (
