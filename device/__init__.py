@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fleetfed.shared.data.dataset import Dataset
     from fleetfed.shared.errors import DataProblem, HeldBack
     from fleetfed.shared.model.tensors import read_tensors
-    from fleetfed.shared.wire.messages import DeclineReason
+    from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 __all__ = [
     "Anomaly",
@@ -45,6 +45,7 @@ __all__ = [
     "Dataset",
     "DeclineReason",
     "DeviceConfig",
+    "Eligibility",
     "Evaluated",
     "EvaluatingTrainer",
     "ExampleSource",
@@ -59,6 +60,7 @@ __all__ = [
     "PredictingTrainer",
     "Trained",
     "Trainer",
+    "Training",
     "TrainingCancelledError",
     "TrainingData",
     "TrainingDeclinedError",
@@ -76,6 +78,7 @@ _MODULES = {
     "Dataset": "shared.data.dataset",
     "DeclineReason": "shared.wire.messages",
     "DeviceConfig": "device.config",
+    "Eligibility": "shared.wire.messages",
     "Evaluated": "device.training.trainer",
     "EvaluatingTrainer": "device.training.trainer",
     "ExampleSource": "device.training.trainer",
@@ -90,6 +93,7 @@ _MODULES = {
     "PredictingTrainer": "device.training.trainer",
     "Trained": "device.training.trainer",
     "Trainer": "device.training.trainer",
+    "Training": "shared.wire.messages",
     "TrainingCancelledError": "device.training.trainer",
     "TrainingData": "device.training.data",
     "TrainingDeclinedError": "device.training.trainer",

@@ -127,6 +127,8 @@ def progress_line(row: Mapping[str, Any]) -> str:
 class Run:
     """A trained model and its training history.
 
+    The contents of ``state``, ``clips``, ``variates`` and ``experiment`` are internal, and can change in any release.
+
     Attributes:
         model: The contents of the model file.
         card: The model card.
