@@ -103,9 +103,16 @@ def run(config_path: Path, log_format: str) -> int:
     type=click.Path(path_type=Path, file_okay=False),
     help="Identity directory of the broker (an alternative to --config).",
 )
-@click.option("--host", default="0.0.0.0", show_default=True, help="Address to listen on (with --identity).")  # noqa: S104
 @click.option(
-    "--port",
+    "--listen",
+    "host",
+    default="0.0.0.0",  # noqa: S104
+    show_default=True,
+    help="Address to listen on (with --identity).",
+)
+@click.option(
+    "--broker-port",
+    "port",
     type=click.IntRange(1, 65535),
     default=8883,
     show_default=True,
@@ -140,8 +147,8 @@ def render_(
 
     Without --config or --identity, only the access list is written. Use this for an existing Mosquitto broker.
 
-    For RabbitMQ, the command writes a definitions directory. For NATS, it writes users.conf. See deploy/brokers for
-    their remaining configuration. For AWS IoT Core, it writes one policy document per role.
+    For RabbitMQ, the command writes a definitions directory. For NATS, it writes users.conf. For AWS IoT Core, it
+    writes one policy document per role. docs/how-to/rabbitmq-nats.md has the remaining configuration of the first two.
     """
     if (keys is None) == (inventory is None):
         raise click.UsageError("specify either --keys or --inventory")
@@ -149,7 +156,7 @@ def render_(
         raise click.UsageError("specify either --config or --identity, not both")
     if Engine(engine) is not Engine.MOSQUITTO and (config_path or identity or at):
         raise click.UsageError(
-            "--config, --identity and --at apply only to Mosquitto. For other brokers, see deploy/brokers."
+            "--config, --identity and --at apply only to Mosquitto. For other brokers, see docs/how-to/brokers.md."
         )
     if (Engine(engine) is Engine.AWS_IOT) != bool(arn):
         raise click.UsageError("--for aws-iot and --arn arn:aws:iot:REGION:ACCOUNT must be used together")

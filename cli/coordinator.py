@@ -80,7 +80,9 @@ epochs = 1
 """
 
 
-@click.group(epilog=output.example("fleetfed coordinator init --host mqtt.example.org", "fleetfed coordinator run"))
+@click.group(
+    epilog=output.example("fleetfed coordinator init --broker-host mqtt.example.org", "fleetfed coordinator run")
+)
 def coordinator() -> None:
     """Set up and run the coordinator."""
 
@@ -89,7 +91,9 @@ for _command in (backup, restore, catch_up, claim_store):
     coordinator.add_command(_command)
 
 
-@coordinator.command(epilog=output.example("fleetfed coordinator init --host mqtt.example.org --model digits.tflite"))
+@coordinator.command(
+    epilog=output.example("fleetfed coordinator init --broker-host mqtt.example.org --model digits.tflite")
+)
 @config_option
 @click.option(
     "--identity",
@@ -97,8 +101,10 @@ for _command in (backup, restore, catch_up, claim_store):
     show_default=True,
     help="Identity directory of the coordinator.",
 )
-@click.option("--host", default="localhost", show_default=True, help="Name or address of the broker.")
-@click.option("--port", type=click.IntRange(1, 65535), default=8883, show_default=True, help="Port of the broker.")
+@click.option("--broker-host", "host", default="localhost", show_default=True, help="Name or address of the broker.")
+@click.option(
+    "--broker-port", "port", type=click.IntRange(1, 65535), default=8883, show_default=True, help="Port of the broker."
+)
 @click.option("--topic-prefix", default="", help="Prefix for the fleet's topics on a shared broker.")
 @click.option("--client-id-prefix", default="", help="Prefix for client IDs on a shared broker.")
 @click.option("--model", default="models/digits.tflite", show_default=True, help="Initial model.")

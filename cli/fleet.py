@@ -377,11 +377,11 @@ def _issuer(device: str, directory: Path, config: Path) -> Keyring:
     keyring = find_keyring(directory, config)
     if keyring is None:
         raise ConfigError(
-            f"revoking needs the key directory, but {directory} does not exist. Check --dir, or omit --revoke."
+            f"revoking needs the key directory, but {directory} does not exist. Check --keys, or omit --revoke."
         )
     is_issued = any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members)
     if not is_issued and not operator_config(config).hub:
-        raise ConfigError(f"{directory} has no valid identity of a device {device}. Check --dir, or omit --revoke.")
+        raise ConfigError(f"{directory} has no valid identity of a device {device}. Check --keys, or omit --revoke.")
     return keyring
 
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
 
 import click
 from click.core import ParameterSource
 
-from fleetfed.cli import exits, output
+from fleetfed.cli import durations, exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_policy import warn_of_plain_rounds
 from fleetfed.cli.keys_trust import print_missing
@@ -43,17 +41,6 @@ from fleetfed.shared.trust.admission import label_of
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, ListEnrollments
 from fleetfed.shared.wire.topics import CLOUD_SITE
-
-_UNITS: Final = {"s": 1000, "m": 60_000, "h": DAY // 24, "d": DAY}
-
-
-def _lifetime(text: str) -> int:
-    found = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)
-    if found is None or int(found[1]) * _UNITS[found[2]] > MAX_LIFETIME:
-        raise click.BadParameter(
-            f"{text!r}: expected a duration such as 30m, 12h or 7d (at most {MAX_LIFETIME // DAY}d)"
-        )
-    return int(found[1]) * _UNITS[found[2]]
 
 
 def _spent(text: str) -> int:
@@ -87,7 +74,13 @@ def invite() -> None:
 @click.option("--owner", default="", help="Person or organization responsible for the device.  [default: the site]")
 @click.option("--count", type=click.IntRange(1, MAX_USES), default=1, help="Number of devices that may use the line.")
 @click.option(
-    "--valid-for", "expires", type=_lifetime, default="7d", show_default=True, metavar="DURATION", help="Validity."
+    "--valid-for",
+    "expires",
+    type=durations.milliseconds(max_days=MAX_LIFETIME // DAY),
+    default="7d",
+    show_default=True,
+    metavar="DURATION",
+    help="Validity, such as 30m, 12h or 90d.",
 )
 @click.option("--id", "name", default="", help="Device ID, starting with d-.  [default: derived from the device's key]")
 @click.option(

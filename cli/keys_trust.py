@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fleetfed.cli import exits, output
+from fleetfed.cli import durations, exits, output
 from fleetfed.cli.options import (
     coordinator_optional,
     key_directory_option,
@@ -181,9 +181,17 @@ def sign(
             raise click.exceptions.Exit(code)
 
 
-@click.command(epilog=output.example("fleetfed keys renew-metadata", "fleetfed keys renew-metadata targets --days 90"))
+@click.command(
+    epilog=output.example("fleetfed keys renew-metadata", "fleetfed keys renew-metadata targets --valid-for 90d")
+)
 @click.argument("role", type=click.Choice(OFFLINE), required=False)
-@click.option("--days", type=click.IntRange(1, 3650), help=f"Validity in days.  [default: {METADATA_DAYS}]")
+@click.option(
+    "--valid-for",
+    "days",
+    type=durations.days(max_days=3650),
+    metavar="DURATION",
+    help=f"Validity in days, such as 90d.  [default: {METADATA_DAYS}d]",
+)
 @key_option
 @key_directory_option
 @output.json_option

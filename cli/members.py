@@ -190,14 +190,14 @@ def require_keyring(directory: Path, hub: Hub, purpose: str) -> Keyring:
         raise needs_keys(purpose, directory)
     keyring = Keyring.load(directory)
     if keyring.authority_key != hub.identity.authority_key:
-        raise ConfigError(f"the keys in {directory} are not those of the fleet at {hub.url}. Check --dir and --config")
+        raise ConfigError(f"the keys in {directory} are not those of the fleet at {hub.url}. Check --keys and --config")
     return keyring
 
 
 def needs_keys(purpose: str, directory: Path) -> ConfigError:
     """Return the error for a command that has found no key directory."""
     return ConfigError(
-        f"{purpose} needs the key directory, but {directory} does not exist. Specify it with --dir, or ask the person "
+        f"{purpose} needs the key directory, but {directory} does not exist. Specify it with --keys, or ask the person "
         "who has it"
     )
 

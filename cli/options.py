@@ -30,7 +30,7 @@ def directory_option(default: str, text: str) -> Callable[[F], F]:
 
 
 def key_directory_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the option ``--dir`` for the key directory, whose default depends on the command's ``--config``."""
+    """Add the option ``--keys`` for the key directory, whose default depends on the command's ``--config``."""
 
     @wraps(function)
     def run(*, directory: Path | None, **options: Any) -> Any:
@@ -39,7 +39,7 @@ def key_directory_option(function: Callable[..., Any]) -> Callable[..., Any]:
         return function(directory=directory or next(filter(Path.exists, places), places[0]), **options)
 
     text = "Key directory, with the fleet's authority.  [default: ./keys, or keys beside operator.toml]"
-    return click.option("--dir", "directory", type=click.Path(path_type=Path, file_okay=False), help=text)(run)
+    return click.option("--keys", "directory", type=click.Path(path_type=Path, file_okay=False), help=text)(run)
 
 
 def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
@@ -85,7 +85,7 @@ def operator_of_fleet(operator: Path | None, fleet: str) -> Path | None:
         return operator
     problem = f"{operator} is for the fleet {found}, but the keys are for {fleet}"
     if operator_is_named():
-        raise ConfigError(f"{problem}. Check --config and --dir.")
+        raise ConfigError(f"{problem}. Check --config and --keys.")
     click.echo(f"{problem}, so the coordinator is not contacted.", err=True)
     return None
 

@@ -84,7 +84,7 @@ def privacy() -> None:
     "--model",
     "model",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Model card from which to read the model size.",
+    help="Model file whose size to plan for. Its .card must be in the same directory.",
 )
 @click.option(
     "--parameters",

@@ -81,10 +81,10 @@ async def measure(devices: int, root: Path) -> dict[str, float]:
             await all_listed()
 
         def revoke(*members: str) -> Awaitable[None]:
-            return fleetfed("revoke", *members, "--dir", keys, *config)
+            return fleetfed("revoke", *members, "--keys", keys, *config)
 
         await all_listed()
-        issue, feed = ("keys", "issue", "--role", "device", "--site", sites[0], "--dir", keys), Feed(client)
+        issue, feed = ("keys", "issue", "--role", "device", "--site", sites[0], "--keys", keys), Feed(client)
         found = {
             "keys issue, one device": await seconds(lambda number: fleetfed(*issue, f"new-{number}")),
             "broker render": await seconds(lambda _: fleetfed("broker", "render", "--keys", keys, "--out", root)),

@@ -177,7 +177,7 @@ def test_site_replaces_a_gateways_keys_and_applies_a_new_policy_task_and_passwor
 
 
 def test_rotate_fails_until_the_renewal_is_signed(bed: Bed) -> None:
-    bed.fleetfed("keys", "renew-metadata", "targets", "--days", "5")
+    bed.fleetfed("keys", "renew-metadata", "targets", "--valid-for", "5d")
     away = (bed.directory / ".config/fleetfed/keys/trust/offline").rename(bed.directory / "offline")
     play = bed.play("rotate")
     assert play.returncode

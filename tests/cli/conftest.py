@@ -29,7 +29,7 @@ __all__ = ["hub"]
 def first_keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The result of `fleetfed keys init`, of which each test gets a copy."""
     directory = tmp_path_factory.mktemp("fleet") / "keys"
-    assert run(["keys", "init", "--fleet", "demo", "--dir", str(directory), "--root-keys", "1/2"]) == 0
+    assert run(["keys", "init", "--fleet", "demo", "--keys", str(directory), "--root-keys", "1/2"]) == 0
     return directory
 
 

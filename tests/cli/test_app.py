@@ -168,6 +168,19 @@ def test_an_option_is_a_flag_in_every_command_or_in_none() -> None:
     assert not [name for name, found in kinds.items() if len(found) > 1]
 
 
+@pytest.mark.parametrize(
+    ("subject", "spelling"),
+    [("key directory", "--keys"), ("port of the broker", "--broker-port"), ("validity", "--valid-for")],
+)
+def test_options_with_the_same_subject_have_one_spelling(subject: str, spelling: str) -> None:
+    found = set()
+    for path in LEAVES:
+        for option in ALL[path].params:
+            if isinstance(option, click.Option) and (option.help or "").lower().startswith(subject):
+                found.add(option.opts[0])
+    assert found == {spelling}
+
+
 def test_commands_that_train_share_their_options() -> None:
     def options(*path: str) -> set[str]:
         return {each.opts[0] for each in ALL[path].params}

@@ -17,8 +17,8 @@ from fleetfed.cli.app import run
 def test_render_writes_the_config_files_for_each_broker(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--dir", str(keys)])
-    run(["keys", "issue", "g-north", "--role", "gateway", "--site", "north", "--dir", str(keys)])
+    run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--keys", str(keys)])
+    run(["keys", "issue", "g-north", "--role", "gateway", "--site", "north", "--keys", str(keys)])
     capsys.readouterr()
     out = tmp_path / "out"
     identity = keys / "identities" / "broker"
@@ -50,8 +50,8 @@ def test_render_writes_the_config_files_for_each_broker(
 def test_prefixes_appear_in_the_acl_and_both_config_files(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--dir", str(keys)])
-    run(["keys", "issue", "g-north", "--role", "gateway", "--site", "north", "--dir", str(keys)])
+    run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--keys", str(keys)])
+    run(["keys", "issue", "g-north", "--role", "gateway", "--site", "north", "--keys", str(keys)])
     capsys.readouterr()
     render = ("broker", "render", "--keys", keys, "--identity", keys / "identities" / "broker", "--out", tmp_path)
     init = ("coordinator", "init", "--config", tmp_path / "coordinator.toml")

@@ -32,7 +32,7 @@ def test_default_config_uses_secure_rounds_allowed_by_initial_policy(
 ) -> None:
     model = Path(zoo.__file__).with_name("digits.tflite")
     assert (
-        call(capsys, "keys", "init", "--fleet", "lab", "--model", model, *options, "--dir", tmp_path / "keys")[0] == 0
+        call(capsys, "keys", "init", "--fleet", "lab", "--model", model, *options, "--keys", tmp_path / "keys")[0] == 0
     )
     assert call(capsys, "coordinator", "init", "--config", tmp_path / "coordinator.toml")[0] == 0
     policy, rounds = (
@@ -103,6 +103,6 @@ def test_status_as_root_parses_no_config_of_another_account(tmp_path: Path, caps
 
 
 def test_init_for_a_fleet_of_one_configures_plain_rounds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(capsys, "keys", "init", "--fleet", "a", "--minimum-cohort", 1, "--dir", tmp_path / "keys")[0] == 0
+    assert call(capsys, "keys", "init", "--fleet", "a", "--minimum-cohort", 1, "--keys", tmp_path / "keys")[0] == 0
     assert call(capsys, "coordinator", "init", "--config", tmp_path / "coordinator.toml")[0] == 0
     assert CoordinatorConfig.load(tmp_path / "coordinator.toml").rounds.aggregation.mode == "plain"

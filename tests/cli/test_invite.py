@@ -143,7 +143,7 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     result = hub.run("revoke d-1", 1)
     assert (result["revoked"], result["locked_out"]) == ([], ["d-1"])
     assert "user d-1\ntopic deny" in acl(hub)
-    hub.run("revoke --dir away")
+    hub.run("revoke --keys away")
     assert not Path("away/revocations.bin").exists()
     assert hub.run("revoke --undo d-1", 1)["unlocked"] == ["d-1"]
     assert "d-1" not in acl(hub)

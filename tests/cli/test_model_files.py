@@ -126,7 +126,7 @@ async def test_file_that_one_command_allows_is_accepted_when_others_publish_it(t
         assert "policy" in await run_module(
             "cli", "model", "publish", "deployed.tflite", *operator, code=exits.REJECTED
         )
-        keys = "--dir", fleet.directory.path / "keys"
+        keys = "--keys", fleet.directory.path / "keys"
         await run_module("cli", "keys", "policy", "allow-model", "deployed.tflite", *keys, *operator)
         await run_module("cli", "model", "publish", "deployed.tflite", *operator)
         assert (await fleet.ask(Control.MODEL_SHOW))["name"] == "deployed"

@@ -68,7 +68,7 @@ def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypat
     assert model.predict(digits().x[:3]).shape == (3, 10)
 
     # These commands follow "Without a hub" in docs/how-to/set-up.md.
-    assert run(["keys", "issue", "attic", "--role", "device", "--site", "north", "--dir", "fleet/keys"]) == 0
+    assert run(["keys", "issue", "attic", "--role", "device", "--site", "north", "--keys", "fleet/keys"]) == 0
     attic = directory / "fleet" / "attic"
     attic.mkdir()
     (attic / "device.toml").write_text((directory / "fleet/bath/device.toml").read_text().replace("bath", "attic"))

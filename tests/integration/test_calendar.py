@@ -128,8 +128,8 @@ async def test_default_fleet_makes_versions_for_2000_days_with_only_the_printed_
 
 async def test_members_with_limited_certificates_keep_their_ids_after_the_limit(calendar: Calendar) -> None:
     await calendar.found("days = 30\n")
-    await calendar.reissue("g-north", "--role gateway --site north --days 150")
-    await calendar.reissue(BROKER, "--role broker --host 127.0.0.1 --days 150")
+    await calendar.reissue("g-north", "--role gateway --site north --valid-for 150d")
+    await calendar.reissue(BROKER, "--role broker --host 127.0.0.1 --valid-for 150d")
     await fleetfed("keys publish")
     for day, advice in {100: ["keys renew-certificates broker", "keys renew-certificates g-north"], 170: []}.items():
         await calendar.go_to(day)

@@ -38,7 +38,7 @@ async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
 
 async def sign(fleet: LocalFleet, *words: object, code: int = 0) -> str:
     return await run_module(
-        "cli", "keys", "policy", *words, "--dir", fleet.directory.keys, "-c", fleet.directory.operator, code=code
+        "cli", "keys", "policy", *words, "--keys", fleet.directory.keys, "-c", fleet.directory.operator, code=code
     )
 
 
@@ -144,7 +144,7 @@ async def test_a_device_that_joins_after_a_new_architecture_gets_the_release(fle
 
 async def test_masks_are_required_only_if_enough_devices_are_not_quarantined(fleet: LocalFleet) -> None:
     async def signed() -> tuple[list[str], int]:
-        policy = json.loads(await run_module("cli", "keys", "policy", "show", "--json", "--dir", fleet.directory.keys))
+        policy = json.loads(await run_module("cli", "keys", "policy", "show", "--json", "--keys", fleet.directory.keys))
         return policy["modes"], policy["minimum_cohort"]
 
     await fleet.begin()

@@ -72,7 +72,7 @@ async def test_device_owner_can_set_a_policy_floor_consent_pause_and_withdraw(tm
         await fleet.begin(**secure)
         assert await contributors(fleet, 7) == others
         revoke, unquarantine = (line.partition("#")[0].split()[1:] for line in printed.splitlines()[-2:])
-        await run_module("cli", *revoke, "--dir", fleet.directory.keys)
+        await run_module("cli", *revoke, "--keys", fleet.directory.keys)
         await run_module("cli", *unquarantine)
         assert (await fleet.ask(Command.MODEL_ROLLBACK, version=3))["sha256"] == without["sha256"]
         await fleet.begin(**secure)

@@ -94,7 +94,7 @@ async def test_restored_coordinator_continues_from_the_latest_model_of_the_fleet
 async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}, without=["d-03"]) as fleet:
         fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:2])
-        state, keys = fleet.directory.role(COORDINATOR) / "state", ("--dir", fleet.directory.keys)
+        state, keys = fleet.directory.role(COORDINATOR) / "state", ("--keys", fleet.directory.keys)
         await fleet.ask(Command.ROUND_STATUS)
         await coordinator(fleet, "backup", tmp_path / "fleet.tar")
         operator = ("--config", fleet.directory.path / "operator.toml")

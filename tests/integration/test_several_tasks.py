@@ -130,7 +130,7 @@ async def test_tasks_share_quarantine_revocations_and_the_audit_log(tmp_path: Pa
         await camera.begin(1, start_when=4)
         assert (await camera.finished(1))["contributors"] == 4
         await camera.ask(Command.FLEET_QUARANTINE, id=quarantined)
-        await command("revoke", revoked, "--dir", fleet.directory.keys, "--config", fleet.directory.operator)
+        await command("revoke", revoked, "--keys", fleet.directory.keys, "--config", fleet.directory.operator)
         for task, number in ((fleet, 1), (camera, 2)):
             await task.begin(1, start_when=2)
             await task.finished(number)

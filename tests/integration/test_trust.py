@@ -65,7 +65,7 @@ async def test_new_policy_reaches_every_tier_and_survives_process_kills(tmp_path
 async def test_keys_publish_fails_while_a_change_lacks_signatures(tmp_path: Path) -> None:
     async with running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet:
         await fleet.ask(Command.ROUND_STATUS)
-        command = ["keys", "publish", "--dir", str(fleet.directory.keys), "--config", str(fleet.directory.operator)]
+        command = ["keys", "publish", "--keys", str(fleet.directory.keys), "--config", str(fleet.directory.operator)]
         owners = Owners(fleet.directory.keys / "trust")
         owners.stage_targets(now=unix_ms(), policy=replace(fleet.policy, minimum_cohort=9))
         assert await asyncio.to_thread(run, command) == 1

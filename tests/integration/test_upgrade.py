@@ -219,7 +219,7 @@ async def test_member_is_shown_as_too_old_while_policy_plan_or_card_use_a_new_li
     policy, rounds = {"other_cards": OtherCards.ANY, "largest_step": 0.0}, {"start_when": 2, "quorum_fraction": 1.0}
     async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=others) as fleet:
         operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
-        set_policy = ("keys", "policy", "set", "--dir", fleet.directory.keys, *operator[:2])
+        set_policy = ("keys", "policy", "set", "--keys", fleet.directory.keys, *operator[:2])
 
         async def one_round(**settings: Any) -> dict[str, Any]:
             last = (await fleet.ask(Command.ROUND_STATUS)).get("round", 0)

@@ -180,7 +180,7 @@ class Keyring:
         taken = [name for name in ("authority.key", "fleet.toml", "members.json", "tls") if (directory / name).exists()]
         if taken:
             raise ConfigError(
-                f"{directory} already contains {taken[0]}, and keys are never overwritten; choose a different --dir"
+                f"{directory} already contains {taken[0]}, and keys are never overwritten; choose a different directory"
             )
         try:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -221,7 +221,9 @@ class Keyring:
             name = fleet["fleet"]
             public = bytes.fromhex(fleet["authority"])
         except FileNotFoundError:
-            raise ConfigError(f"{directory} has no keys; check --dir, or create a fleet with `fleetfed init`") from None
+            raise ConfigError(
+                f"{directory} has no keys; check --keys, or create a fleet with `fleetfed init`"
+            ) from None
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from error
         except (tomllib.TOMLDecodeError, KeyError, TypeError, ValueError) as error:

@@ -296,7 +296,7 @@ class Owners:
         staged = self.staged(Root) if role == Root.type else self.staged(Targets)
         if staged is not None and (expires := tuf.millis(staged.signed.expires)) > now:
             if days:
-                _log.warning("--days does not apply to staged metadata. Run `fleetfed keys sign --discard` first")
+                _log.warning("--valid-for does not apply to staged metadata. Run `fleetfed keys sign --discard` first")
             return expires
         stage = self.stage_root if role == Root.type else self.stage_targets
         stage(now=now, days=days or METADATA_DAYS)

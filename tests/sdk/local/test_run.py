@@ -213,7 +213,7 @@ def test_fleet_started_with_keep_responds_to_cli_commands(tmp_path: Path) -> Non
             check=True,
         )
         assert json.loads(asked.stdout)["version"] == 4
-        revoke = ("revoke", "d-01", "--dir", str(fleet.directory / "keys"))
+        revoke = ("revoke", "d-01", "--keys", str(fleet.directory / "keys"))
         assert call(*revoke)[1]["delivered"]
         # The device stays connected, but no longer counts for `start_when` and is not awaited. One device makes no
         # masked sum.

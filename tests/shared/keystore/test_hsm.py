@@ -72,18 +72,18 @@ def test_targets_key_rotated_to_an_hsm_token_signs_metadata(
     uri: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     keys = tmp_path / "keys"
-    call(capsys, "keys", "init", "--fleet", "demo", "--dir", keys)
-    rotate = ["keys", "rotate", "targets", "--new-key", uri, "--dir", str(keys), "--old-key"]
+    call(capsys, "keys", "init", "--fleet", "demo", "--keys", keys)
+    rotate = ["keys", "rotate", "targets", "--new-key", uri, "--keys", str(keys), "--old-key"]
     assert call(capsys, *rotate, "targets-2")[1]["active"]
     assert run([*rotate, "targets-3"]) == 2, "one key must not count twice"
     other = vault(keys) / "targets-1.key"
-    assert not call(capsys, "keys", "renew-metadata", "targets", "--key", other, "--dir", keys)[1]["active"]
-    assert call(capsys, "keys", "sign", "--key", uri, "--dir", keys)[1]["active"]
+    assert not call(capsys, "keys", "renew-metadata", "targets", "--key", other, "--keys", keys)[1]["active"]
+    assert call(capsys, "keys", "sign", "--key", uri, "--keys", keys)[1]["active"]
 
 
 @pytest.mark.parametrize("name", ["coordinator", "c-2"])
 def test_identity_with_hsm_key_loads_without_the_pin(uri: str, tmp_path: Path, name: str) -> None:
-    where = "--dir", str(tmp_path / "keys")
+    where = "--keys", str(tmp_path / "keys")
     if name == "coordinator":
         assert run(["keys", "init", "--fleet", "demo", "--coordinator-key", uri, *where]) == 0
     else:

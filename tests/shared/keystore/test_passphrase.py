@@ -45,16 +45,16 @@ def test_only_commands_that_sign_need_the_passphrase(
 ) -> None:
     keys = tmp_path / "keys"
     init = "init", "--fleet", "demo", "--root-keys", "1/1", "--targets-keys", "1/1", "--passphrase"
-    assert call(capsys, "keys", *init, "--dir", keys)[0] == 0
-    assert call(capsys, "keys", "rotate", "root", "--passphrase", "--dir", keys)[1]["active"]
+    assert call(capsys, "keys", *init, "--keys", keys)[0] == 0
+    assert call(capsys, "keys", "rotate", "root", "--passphrase", "--keys", keys)[1]["active"]
     offline = [keys / "authority.key", *(keys / "trust" / "offline").iterdir()]
     assert [path.read_text().split()[1] for path in offline] == ["passphrase"] * 4
     monkeypatch.delenv(VARIABLE)
     for command in ("crl", "list", "status"):
-        assert call(capsys, "keys", command, "--dir", keys)[0] == 0
+        assert call(capsys, "keys", command, "--keys", keys)[0] == 0
     registry = (keys / "members.json").read_bytes()
-    issue = ["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)]
-    for arguments in (issue, ["revoke", "operator", "--dir", str(keys)]):
+    issue = ["keys", "issue", "d-1", "--role", "device", "--site", "north", "--keys", str(keys)]
+    for arguments in (issue, ["revoke", "operator", "--keys", str(keys)]):
         assert run(arguments) == 2
         assert VARIABLE in capsys.readouterr().err
         assert (keys / "members.json").read_bytes() == registry
@@ -67,10 +67,10 @@ def test_keys_with_different_passphrases_sign_in_turn(
 ) -> None:
     keys, other = tmp_path / "keys", tmp_path / "other"
     other.write_text("battery staple")
-    assert call(capsys, "keys", "init", "--fleet", "demo", "--targets-keys", "2/2", "--dir", keys)[0] == 0
+    assert call(capsys, "keys", "init", "--fleet", "demo", "--targets-keys", "2/2", "--keys", keys)[0] == 0
     for path, file in zip(sorted(keys.glob("trust/offline/targets-*")), (other, secret), strict=True):
         assert call(capsys, "keys", "passphrase", path, "--new-passphrase-file", file)[0] == 0
-    assert run(["keys", "policy", "set", "minimum_cohort=6", "--dir", str(keys)]) == 2
+    assert run(["keys", "policy", "set", "minimum_cohort=6", "--keys", str(keys)]) == 2
     assert "The change stays staged" in capsys.readouterr().err
     other.replace(secret)
-    assert call(capsys, "keys", "sign", "--dir", keys)[1]["active"]
+    assert call(capsys, "keys", "sign", "--keys", keys)[1]["active"]

@@ -31,7 +31,7 @@ def company(path: Path, name: str, age: int = 0) -> TlsAuthority:
 
 def add_ca(path: Path, crl: bytes) -> int:
     (path / "acme.crl").write_bytes(crl)
-    return run(f"keys add-ca acme --chain {path}/acme.pem --crl {path}/acme.crl --dir {path}/keys".split())
+    return run(f"keys add-ca acme --chain {path}/acme.pem --crl {path}/acme.crl --keys {path}/keys".split())
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,37 @@
+"""The types of ``--valid-for``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+import click
+
+from fleetfed.shared.clock import DAY
+
+_UNITS: Final = {"s": 1000, "m": 60_000, "h": DAY // 24, "d": DAY}
+
+
+def milliseconds(*, max_days: int) -> Callable[[str], int]:
+    """Return an option type that converts a duration such as ``30m`` or ``7d`` to milliseconds."""
+
+    def duration(text: str) -> int:
+        found = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)
+        if found is None or int(found[1]) * _UNITS[found[2]] > max_days * DAY:
+            raise click.BadParameter(f"{text!r}: expected a duration such as 30m, 12h or 7d (at most {max_days}d)")
+        return int(found[1]) * _UNITS[found[2]]
+
+    return duration
+
+
+def days(*, max_days: int) -> Callable[[str], int]:
+    """Return an option type that converts a duration such as ``90d`` to days. It rejects shorter units."""
+
+    def duration(text: str) -> int:
+        found = re.fullmatch(r"([1-9][0-9]{0,8})d", text)
+        if found is None or int(found[1]) > max_days:
+            raise click.BadParameter(f"{text!r}: expected a duration in days, such as 90d (at most {max_days}d)")
+        return int(found[1])
+
+    return duration
