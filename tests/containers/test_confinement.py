@@ -101,7 +101,7 @@ def test_device_image_contains_no_operator_code_or_dependencies(fleet: ComposeFl
     names = fleet.inside(
         "device-1", "sh", "-c", "cd /opt/fleetfed/lib/python3*/site-packages/fleetfed; echo * cli/[a-z]*"
     )
-    assert names.split() == ["cli", "device", "shared", "cli/exits.py", "cli/join"]
+    assert names.split() == ["__init__.py", "cli", "device", "shared", "cli/exits.py", "cli/join"]
     modules = "sqlalchemy", "click", "pip"
     code = f"import importlib.util as u; print([m for m in {modules!r} if u.find_spec(m)])"
     assert fleet.inside("device-1", "python3", "-c", code).strip() == "[]"
