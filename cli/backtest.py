@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import itertools
 import re
 import sys
@@ -114,7 +115,6 @@ def backtest(
 
     The results are a description for `fleetfed init --model`, a CSV table, and a page with plots.
     """
-    extras.require("demo", "matplotlib", purpose="a backtest")
     from fleetfed.sdk.backtest import exports, replay, report
     from fleetfed.sdk.models import as_run
 
@@ -146,7 +146,11 @@ def backtest(
         files += _write(directory, {"alarms.csv": report.alarm_table(alarms)})
     else:
         files += _write(directory, {"results.csv": report.result_table(result)})
-    files += _write(directory, {"report.html": report.page(result, summary, alarms, assumptions)})
+    # The Debian packages do not include Matplotlib.
+    can_plot = importlib.util.find_spec("matplotlib") is not None
+    if not can_plot:
+        warnings.append(f"the report has no plots. They need Matplotlib: {extras.how_to_install('demo')}")
+    files += _write(directory, {"report.html": report.page(result, summary, alarms, assumptions, plots=can_plot)})
     if as_json:
         output.print_json(
             {

@@ -101,8 +101,8 @@ def _numbers(values: Array) -> Array:
     return np.where(np.isnan(values), "", values.astype(str))
 
 
-def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: Iterable[str]) -> str:
-    """Return the HTML page. It needs Matplotlib."""
+def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: Iterable[str], *, plots: bool) -> str:
+    """Return the HTML page. Its ``plots`` need Matplotlib."""
     parts = [
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>Backtest</title><style>{_STYLE}</style>',
         "<h1>Backtest</h1>",
@@ -110,8 +110,16 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
         _list([*summary.remarks, *(f"Warning: {each}" for each in backtest.warnings + summary.warnings)]),
         "<h2>Assumptions</h2>",
         _list(notes),
-        f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>",
     ]
+    parts += _plots(backtest, alarms) if plots else ["<p>There are no plots, because Matplotlib was not installed.</p>"]
+    if alarms:
+        parts += ["<h2>All alarms</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms))]
+    return "\n".join([*parts, "</html>"])
+
+
+def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
+    """Return the page's sections that plot each machine and the strongest alarms."""
+    parts = [f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>"]
     by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
     if len(by_alarms) > _MAX_PLOTTED:
         parts.append(f"<p>These are {_MAX_PLOTTED} of {len(by_alarms)} machines. Those with alarms come first.</p>")
@@ -125,9 +133,7 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
         margin = 3 * (alarm.before - alarm.since)
         parts.append(f"<h3>{escape(alarm.machine)}, {_clock(alarm.since)}: {escape(alarm.channel)}</h3>")
         parts.append(_plot(backtest, alarm.machine, alarms, alarm.since - margin, alarm.before + margin))
-    if alarms:
-        parts += ["<h2>All alarms</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms))]
-    return "\n".join([*parts, "</html>"])
+    return parts
 
 
 def _legend(backtest: Backtest) -> str:

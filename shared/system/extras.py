@@ -25,7 +25,7 @@ def how_to_install(extra: str) -> str:
         return "install the package fleetfed-server, which exists for 64-bit systems"
     if extra in _PACKAGED:
         return f"install the package fleetfed-{extra}, which exists for 64-bit systems"
-    return f"put the libraries of the extra {extra} into {layout.LIBRARIES}"
+    return f"put the libraries of the extra {extra} into {layout.LIBRARIES}, as docs/how-to/packages.md describes"
 
 
 def require(extra: str, *modules: str, purpose: str) -> None:

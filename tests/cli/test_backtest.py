@@ -1,5 +1,6 @@
 import csv
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,17 @@ def test_one_file_gives_a_description_a_table_and_a_page_and_a_second_run_keeps_
     assert second["alarms"] == first["alarms"]
     assert {Path(each).parent.name for each in second["files"]} == {"backtest-2"}
     assert not Path("backtest-2/detector.toml").exists()
+
+
+def test_without_matplotlib_the_alarms_and_a_page_without_plots_are_written(log, capsys, monkeypatch) -> None:
+    for name in ("matplotlib", "matplotlib.dates", "matplotlib.figure"):
+        monkeypatch.setitem(sys.modules, name, None)
+    code, said = call(capsys, "backtest", log)
+    assert (code, len(said["alarms"])) == (0, 1)
+    assert "no plots. They need Matplotlib" in said["warnings"][-1]
+    page = Path("backtest/report.html").read_text()
+    assert "All alarms" in page
+    assert "<img" not in page
 
 
 def test_directory_with_files_is_never_written_to(log, capsys) -> None:
