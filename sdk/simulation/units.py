@@ -27,7 +27,9 @@ def magnitudes(card: ModelCard, data: Dataset) -> tuple[float, ...]:
     if len(card.input_shape) > 2 or features > MAX_CHANNELS:
         return ()
     x = data.batch(np.linspace(0, len(data) - 1, _SAMPLED, dtype=np.intp))[0]
-    return tuple(np.quantile(np.abs(x).reshape(-1, features), 0.9, axis=0).tolist())
+    medians, sizes = np.quantile(np.abs(x).reshape(-1, features), (0.5, 0.9), axis=0)
+    # The larger values of a feature that is mostly zero depend on the device's classes, not on its unit.
+    return tuple(np.where(medians > 0, sizes, 0).tolist())
 
 
 def unit_notes(by_device: Mapping[str, tuple[float, ...]]) -> dict[str, str]:
