@@ -30,7 +30,8 @@ def main() -> None:
     if sys.argv[1:] in ([], ["-h"], ["--help"]) and importlib.util.find_spec("click") is None:
         print(_MEMBER_HELP.format(install=extras.how_to_install("coordinator")))
         return
-    with extras.run_program("fleetfed", "coordinator"):
+    extra = "demo" if sys.argv[1:2] in (["demo"], ["quickstart"], ["bench"]) else "coordinator"
+    with extras.run_program("fleetfed", extra):
         from fleetfed.cli.app import main as run
 
         # A user of the command has no use for the line of source code that Python adds.

@@ -17,7 +17,7 @@ from fleetfed.cli.training_options import training_options
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.report import Report
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.metric import Metric, Score
 
 Step = tuple[str, str]
 """A command or a document to try next, and what it is for."""
@@ -97,6 +97,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
     score: Score | str = "-"
     if report.final_score is not None:
         score = Score(report.metric, report.final_score, baseline=report.baseline_score, in_percent=report.in_percent)
+    has_class_baseline = report.baseline_score is not None and report.metric is Metric.ACCURACY
     float32 = 4 * report.parameters
     released = directory / min(report.device_model_sha256) / "state" / "release"
     width = max((len(step) for step, _ in next_steps), default=0)
@@ -105,6 +106,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         f"{report.metric.capitalize()} {score} after {report.rounds} rounds in {report.seconds:.1f} s. "
         f"A round took {report.seconds_per_round_median:.2f} s, "
         f"including {report.overhead_seconds_per_round_median:.2f} s of overhead.",
+        *(["The baseline always answers the most frequent class."] if has_class_baseline else []),
         f"All {report.devices} devices have the same model as the coordinator (SHA-256 {report.model_sha256[:16]}).",
         report.who_learned_what,
         "",

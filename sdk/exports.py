@@ -1,6 +1,7 @@
 """Federated learning for fleets of IoT devices: `simulate` a fleet, or control a running `Fleet`.
 
 This module and `fleetfed.device` are the whole public API. Any other module can change in any release.
+Most names here need an extra, and `help` lists them only if it is installed: ``pip install 'fleetfed[coordinator]'``.
 """
 
 # The build installs this file as fleetfed/__init__.py, which devices import too: so it loads nothing before its use.

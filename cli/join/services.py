@@ -184,7 +184,7 @@ class LocalService:
         if self.name == "device" and isinstance(broker, dict):
             # The hub assigns the real host.
             table = table | {"broker": {"host": UNASSIGNED_HOST} | broker}
-        return config.build(self.schema(), table, where=KINDS[self.name].file, base=self.directory)
+        return config.build(self.schema(), table, where=f"the {self.name}'s settings", base=self.directory)
 
     def command(self) -> list[str]:
         """Return the command that runs the service."""

@@ -96,8 +96,11 @@ class OperatorConfig:
             ConfigError: the file is missing or invalid. The message names the key and the fix.
         """
         file = operator_file(path)
-        if file == user_operator_file() and "SUDO_USER" in os.environ and not os.geteuid() and not file.exists():
-            raise ConfigError(f"{file} does not exist. Run the operator's commands without sudo, or specify --config")
+        if file == user_operator_file() and not os.path.lexists(file):
+            remedy = "Create a fleet with `fleetfed init`, join one as an operator"
+            if "SUDO_USER" in os.environ and not os.geteuid():
+                remedy = "Run the operator's commands without sudo"
+            raise ConfigError(f"{file} does not exist. {remedy}, or specify --config")
         return config.load(cls, file)
 
     def connection(self, client_id: str) -> ConnectionConfig:

@@ -222,7 +222,7 @@ class Keyring:
             public = bytes.fromhex(fleet["authority"])
         except FileNotFoundError:
             raise ConfigError(
-                f"{directory} has no keys; check --keys, or create a fleet with `fleetfed init`"
+                f"{directory} has no keys. Check the path, or create a fleet in a new directory with `fleetfed init`"
             ) from None
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from error

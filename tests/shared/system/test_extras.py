@@ -29,6 +29,12 @@ def test_command_with_missing_dependency_names_the_extra_to_install(name: str) -
     assert done.stderr == f"{name}: the Python module {library} is not installed: pip install 'fleetfed[{extra}]'\n"
 
 
+def test_demo_without_any_extra_names_the_one_that_suffices() -> None:
+    code = "import sys; sys.modules['click'] = None; from fleetfed.cli.__main__ import main; main()"
+    done = subprocess.run((sys.executable, "-c", code, "demo"), capture_output=True, text=True, check=False)
+    assert done.stderr.endswith("pip install 'fleetfed[demo]'\n")
+
+
 def test_require_raises_config_error_for_a_missing_library() -> None:
     extras.require("demo", "json", purpose="the demo")
     with pytest.raises(ConfigError, match=r"^the demo needs no_such_library: pip install 'fleetfed\[demo\]'$"):
