@@ -104,7 +104,7 @@ def run(config_path: Path, log_format: str) -> int:
     help="Identity directory of the broker (an alternative to --config).",
 )
 @click.option(
-    "--listen",
+    "--listen-address",
     "host",
     default="0.0.0.0",  # noqa: S104
     show_default=True,

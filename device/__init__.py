@@ -35,10 +35,11 @@ if TYPE_CHECKING:
     from fleetfed.shared.data.dataset import Dataset
     from fleetfed.shared.errors import DataProblem, HeldBack
     from fleetfed.shared.model.tensors import read_tensors
-    from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
+    from fleetfed.shared.wire.messages import ClassWeight, DeclineReason, Eligibility, Optimizer, Training
 
 __all__ = [
     "Anomaly",
+    "ClassWeight",
     "CurrentModel",
     "DataConfig",
     "DataProblem",
@@ -57,6 +58,7 @@ __all__ = [
     "LoadedModel",
     "MeasuringTrainer",
     "NoReleaseError",
+    "Optimizer",
     "PredictingTrainer",
     "Trained",
     "Trainer",
@@ -72,6 +74,7 @@ __all__ = [
 ]
 _MODULES = {
     "Anomaly": "device.training.anomaly",
+    "ClassWeight": "shared.wire.messages",
     "CurrentModel": "device.serving.current_model",
     "DataConfig": "shared.data.config",
     "DataProblem": "shared.errors",
@@ -90,6 +93,7 @@ _MODULES = {
     "LoadedModel": "device.serving.loaded_model",
     "MeasuringTrainer": "device.training.trainer",
     "NoReleaseError": "device.serving.current_model",
+    "Optimizer": "shared.wire.messages",
     "PredictingTrainer": "device.training.trainer",
     "Trained": "device.training.trainer",
     "Trainer": "device.training.trainer",
