@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -186,9 +187,12 @@ def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:
         "keys renew-metadata --valid-for 3651d",
     ],
 )
-def test_a_rejected_command_leaves_the_key_directory_unchanged(keys: Path, line: str) -> None:
+def test_a_rejected_command_leaves_the_key_directory_unchanged(
+    keys: Path, line: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     before = contents(keys)
     assert run([*line.split(), "--keys", str(keys)]) == 2
+    assert not re.search("No such (command|option)", capsys.readouterr().err)
     assert contents(keys) == before
 
 

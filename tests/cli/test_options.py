@@ -12,7 +12,7 @@ from fleetfed.cli.options import directory_option, operator_option
 
 
 @click.command()
-@directory_option("keys", "Key directory.")
+@directory_option("keys", "Output directory.")
 @operator_option("it asks the coordinator")
 def command(directory: Path, operator: Path | None) -> None:
     print(directory, operator)
