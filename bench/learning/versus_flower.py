@@ -7,7 +7,8 @@ This script scores each final model on MNIST's test set.
 
 A proxy counts one device's TCP payload, including TLS and the first model. CPU time and memory cover whole process
 trees, including their start-up. Each device runs in the installation whose size is printed. The first run creates these
-installations from PyPI, in the directories .venv-fleetfed* and .venv-flower*. Needs Linux.
+installations from PyPI, in the directories .venv-fleetfed* and .venv-flower*. Needs Linux and an idle machine:
+Flower discards a process that takes over 30 s to start.
 """
 
 from __future__ import annotations

@@ -99,9 +99,7 @@ class _Deployment:
     async def start_supernode(self, environment: Path, data: Path, superlink_port: int) -> int:
         """Start a SuperNode, and return its process id."""
         command = [
-            "python",
-            "-P",
-            str(Path(__file__).with_name("patient_supernode.py")),
+            "flower-supernode",
             f"--superlink={HOST}:{superlink_port}",
             f"--root-certificates={self._tls.ca}",
             f"--port={free_port()}",
