@@ -32,7 +32,7 @@ def test_missing_extra_names_its_package_in_a_packaged_release(monkeypatch: pyte
     monkeypatch.setattr(layout, "is_packaged", lambda: True)
     for name in (*catalog.DATA_EXTRAS, *catalog.SERVER_EXTRAS):
         assert f"package fleetfed-{name}," in extras.how_to_install(name)
-    assert extras.how_to_install("torch").endswith("/var/lib/fleetfed/libraries")
+    assert "into /var/lib/fleetfed/libraries," in extras.how_to_install("torch")
 
 
 @pytest.mark.parametrize("document", ["README.md", "docs/how-to/ansible.md"])

@@ -10,7 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.modes.select import masking_of
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.models import zoo
 from fleetfed.sdk.local import topology
-from fleetfed.sdk.local.privacy import choose, mode_of
+from fleetfed.sdk.local.privacy import SecureDemo, choose, mode_of
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.policy import policy_gaps
@@ -20,7 +20,7 @@ from fleetfed.shared.wire.messages import Mode
 def test_updates_are_masked_unless_the_user_chooses_plain_rounds() -> None:
     tree = topology.plan(devices=10, gateways=2, tiers=1)
     private = choose(mode_of({}), tree, fraction=1.0)
-    assert (private.mode, private.minimum_cohort, private.note) == (Mode.SECURE, 5, "")
+    assert (private, private.note) == (SecureDemo(minimum_cohort=5), "")
     assert private.rounds(tree) == {
         "aggregation": {"mode": "secure", "minimum_cohort": 5},
         "selection": {"cohort_cap": 10},
@@ -46,7 +46,7 @@ def test_too_few_devices_for_secure_mode_error_suggests_plain_mode() -> None:
 
 def test_minimum_cohort_leaves_a_margin_for_random_selection() -> None:
     tree = topology.plan(devices=40, gateways=2, tiers=1)
-    assert choose(Mode.SECURE, tree, fraction=0.5).minimum_cohort == 5
+    assert choose(Mode.SECURE, tree, fraction=0.5) == SecureDemo(minimum_cohort=5)
 
 
 @pytest.mark.parametrize("mode", Mode)

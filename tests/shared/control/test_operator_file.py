@@ -15,7 +15,7 @@ from fleetfed.shared.errors import ConfigError
 def test_each_place_takes_precedence_over_the_later_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     own = user_operator_file()
-    with pytest.raises(ConfigError, match=re.escape(f"{own}: No such file")):
+    with pytest.raises(ConfigError, match=re.escape(f"{own} does not exist. Create a fleet with `fleetfed init`")):
         Fleet()
     assert find_operator_file() is None
     own.parent.mkdir(parents=True)
