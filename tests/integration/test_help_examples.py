@@ -109,6 +109,10 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
     np.savez(root / "weights.npz", kernel=np.ones((4, 10), np.float32))
     (root / "table.csv").write_text("time,warmth,humidity\n" + "1,2,3\n" * 50)
     pumps.write_log(root / "export.csv", pumps.rows(900))
+    labels = ["normal"] * 80 + ["worn"] * 20
+    for seed in (1, 2):
+        pumps.write_log(root / f"logs/{seed}.csv", pumps.rows(900, seed=seed), labels * 9)
+    pumps.describe(root, "classifier").rename(root / "classifier.toml")
     (root / "fleet.csv").write_text("id,site\nd-91,north\n")
     for line in (
         f"cp {fleet.directory.path}/operator.toml . && cp operator.toml o.toml && cp broker.toml north.toml",
