@@ -39,6 +39,8 @@ def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, cap
 
 
 def test_held_out_pictures_are_scored_without_running_the_base_again() -> None:
+    # Building the model runs the base too, unless an earlier test has cached it.
+    model("ssd")
     with mock.patch.object(Model, "features", autospec=True, side_effect=Model.features) as base:
         first, _, last = simulated().history
     assert sum(len(call.args[1]) for call in base.call_args_list) == 80
