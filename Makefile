@@ -112,6 +112,12 @@ release-files: ## Copy what `make wheel packages` has built to dist/release/, wi
 	for file in dist/*/*.deb; do cp "$$file" dist/release || exit; done
 	cd dist/release && sha256sum fleetfed* >SHA256SUMS
 
+.PHONY: push-images push-index
+push-images: ## Build this architecture's images of the release TAG, and push them to REGISTRY; ARGS go to `docker build`
+	deploy/images push $(ARGS)
+push-index: ## After push-images on amd64 and arm64, publish both under the version's tag
+	deploy/images index
+
 .PHONY: test-wheel
 test-wheel: $(VENV)/.test ## Install the wheel with the latest and the lowest allowed libraries, and run README's examples
 	$(BIN)/python -m pytest -m wheel -rs tests/packaging

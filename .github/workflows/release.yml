@@ -9,6 +9,8 @@ permissions:
 
 env:
   FLEETFED_REPOSITORY: ${{ github.repository }}
+  REGISTRY: ghcr.io/${{ github.repository }}
+  TAG: ${{ github.ref_name }}
 
 jobs:
   test:
@@ -21,8 +23,6 @@ jobs:
           python-version: "3.11"
       - run: sudo .ci/packages
       - run: make check-tag
-        env:
-          TAG: ${{ github.ref_name }}
       - run: make lint types test-long docs
       - uses: actions/upload-pages-artifact@v4
         with:
@@ -61,49 +61,48 @@ jobs:
           path: dist/*/*.deb
 
   images:
-    name: Image ${{ matrix.target }}
+    name: Images on ${{ matrix.runner }}
     needs: build
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+      - uses: docker/login-action@v3
+        with:
+          registry: ghcr.io
+          username: ${{ github.actor }}
+          password: ${{ github.token }}
+      - run: make push-images
+
+  index:
+    name: Multi-architecture images
+    needs: [images, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: read
       packages: write
       id-token: write
       attestations: write
-    strategy:
-      matrix:
-        target: [coordinator, device, gateway]
     steps:
       - uses: actions/checkout@v5
-      - uses: docker/setup-qemu-action@v3
-      - uses: docker/setup-buildx-action@v3
       - uses: docker/login-action@v3
         with:
           registry: ghcr.io
           username: ${{ github.actor }}
           password: ${{ github.token }}
-      - id: names
-        uses: docker/metadata-action@v5
-        with:
-          images: ghcr.io/${{ github.repository }}/${{ matrix.target }}
-          tags: type=semver,pattern={{version}}
-      - id: image
-        uses: docker/build-push-action@v6
-        with:
-          context: .
-          target: ${{ matrix.target }}
-          platforms: linux/amd64,linux/arm64
-          build-args: FLEETFED_REPOSITORY=${{ github.repository }}
-          push: true
-          tags: ${{ steps.names.outputs.tags }}
-          labels: ${{ steps.names.outputs.labels }}
+      - run: make push-index
       - uses: actions/attest-build-provenance@v3
         with:
-          subject-name: ghcr.io/${{ github.repository }}/${{ matrix.target }}
-          subject-digest: ${{ steps.image.outputs.digest }}
+          subject-checksums: dist/images.sha256
 
   publish:
     name: GitHub release
-    needs: [images, packages]
+    needs: index
     runs-on: ubuntu-24.04
     permissions:
       contents: write
