@@ -266,7 +266,7 @@ class ControlClient:
 
     @property
     def coordinator(self) -> Presence | None:
-        """The coordinator's last presence message; None if it was never connected."""
+        """The coordinator's last presence message; None if the broker has none."""
         return self._coordinator
 
     @property
@@ -314,13 +314,16 @@ class ControlClient:
         state = None if self._coordinator is None else self._coordinator.state
         if state is MemberState.SLEEPING:
             return "the coordinator is asleep until its timer starts it. Start it now, or use a longer --timeout."
-        start = "Start it with `fleetfed coordinator run` and try again."
         hint = access_list_hint(self.connection)
         if state is None:
-            prefix = f"If it is running, check [broker] topic_prefix (currently {self.connection.topic_prefix!r})."
-            return f"the coordinator has never connected to this broker. {start} {prefix} {hint}"
+            # A broker without persistence loses the retained presence message when it restarts.
+            return (
+                "the coordinator has not connected since this broker started. If the broker has just restarted, try "
+                "again in a minute. Otherwise, start the coordinator with `fleetfed coordinator run`. If it is "
+                f"running, check [broker] topic_prefix (currently {self.connection.topic_prefix!r}). {hint}"
+            )
         if state is not MemberState.READY:
-            return f"the coordinator is {state}. {start}"
+            return f"the coordinator is {state}. Start it with `fleetfed coordinator run` and try again."
         return (
             f"the coordinator is connected, but did not answer {command} within {seconds:g} s. "
             f"Check its log, and compare the clocks of both machines. {hint}"

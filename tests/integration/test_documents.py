@@ -122,7 +122,8 @@ def test_fleet_trains_with_a_hub_that_has_nothing_from_the_stolen_one(tmp_path: 
             type_line(reader, f"fleetfed-device renew --force --identity {identity}")
         type_line(reader, "fleetfed-device run --config board-*/device/device.toml")
 
-        type_line(reader, "fleetfed round start --rounds 1")
+        # The broker may restart for its new files, and the coordinator's backoff is still long from the outage.
+        type_line(reader, f"fleetfed round start --rounds 1 --timeout {PATIENCE}")
         type_line(reader, "fleetfed round watch --until-idle")
         assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
         members = json.loads(type_line(reader, "fleetfed members --json"))["members"]

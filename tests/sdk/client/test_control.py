@@ -108,9 +108,9 @@ async def test_command_expiry_equals_the_request_timeout(operator: OperatorConfi
     assert header.expires_at - header.issued_at == 300
 
 
-async def test_timeout_error_reports_that_the_coordinator_never_connected(operator: OperatorConfig) -> None:
+async def test_timeout_error_without_a_presence_message_names_a_broker_restart(operator: OperatorConfig) -> None:
     async with ControlClient(operator, timeout=PATIENCE) as client:
-        with pytest.raises(NoAnswerError, match="never connected"):
+        with pytest.raises(NoAnswerError, match=r"not connected since this broker started.*just restarted"):
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
