@@ -7,7 +7,7 @@ import sys
 import warnings
 from typing import Final
 
-from fleetfed.shared.system import extras
+from fleetfed.shared.system import extras, layout
 from fleetfed.shared.version import VERSION
 
 _MEMBER_HELP: Final = """\
@@ -30,13 +30,19 @@ def main() -> None:
     if sys.argv[1:] in ([], ["-h"], ["--help"]) and importlib.util.find_spec("click") is None:
         print(_MEMBER_HELP.format(install=extras.how_to_install("coordinator")))
         return
-    extra = "demo" if sys.argv[1:2] in (["demo"], ["quickstart"], ["bench"]) else "coordinator"
-    with extras.run_program("fleetfed", extra):
+    with extras.run_program("fleetfed", _needed_extra()):
         from fleetfed.cli.app import main as run
 
         # A user of the command has no use for the line of source code that Python adds.
         warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
         run()
+
+
+def _needed_extra() -> str:
+    # The extra `demo` includes `coordinator`, but has no Debian package. There, fleetfed-server comes first.
+    if sys.argv[1:2] in (["demo"], ["quickstart"], ["bench"]) and not layout.is_packaged():
+        return "demo"
+    return "coordinator"
 
 
 if __name__ == "__main__":

@@ -35,6 +35,15 @@ def test_demo_without_any_extra_names_the_one_that_suffices() -> None:
     assert done.stderr.endswith("pip install 'fleetfed[demo]'\n")
 
 
+def test_quickstart_from_the_device_package_names_the_server_package() -> None:
+    code = (
+        "import sys; sys.modules['click'] = None; from fleetfed.shared.system import layout; "
+        "layout.is_packaged = lambda: True; from fleetfed.cli.__main__ import main; main()"
+    )
+    done = subprocess.run((sys.executable, "-c", code, "quickstart"), capture_output=True, text=True, check=False)
+    assert "install the package fleetfed-server" in done.stderr
+
+
 def test_require_raises_config_error_for_a_missing_library() -> None:
     extras.require("demo", "json", purpose="the demo")
     with pytest.raises(ConfigError, match=r"^the demo needs no_such_library: pip install 'fleetfed\[demo\]'$"):
