@@ -14,6 +14,8 @@ from fleetfed.shared.wire.analytics import MAX_CHANNELS
 
 _SAMPLED: Final = 64
 _MIN_DEVICES: Final = 4
+_MIN_ACTIVE_SHARE: Final = 0.75
+"""A feature that is mostly zero on more than the remaining devices is sparse, and is not compared."""
 _DIFFERENT: Final = 2.5
 _SIMILAR: Final = 1.5
 """A device stands out if it differs from the median by the first factor, and no other by the second."""
@@ -38,14 +40,16 @@ def unit_notes(by_device: Mapping[str, tuple[float, ...]]) -> dict[str, str]:
     if len(names) < _MIN_DEVICES:
         return {}
     notes = {}
-    for feature, sizes in enumerate(np.array([by_device[name] for name in names]).T):
-        if not sizes.all():
+    for feature, column in enumerate(np.array([by_device[name] for name in names]).T):
+        active = np.flatnonzero(column)
+        if len(active) < max(_MIN_DEVICES, _MIN_ACTIVE_SHARE * len(names)):
             continue
+        sizes = column[active]
         usual = np.median(sizes)
         factors = np.maximum(sizes / usual, usual / sizes)
         second, odd = np.argsort(factors)[-2:]
         if factors[odd] > _DIFFERENT and factors[second] < _SIMILAR:
-            notes[names[odd]] = (
+            notes[names[active[odd]]] = (
                 f"feature {feature} has values around {sizes[odd]:.3g}, but around {usual:.3g} on the other devices. "
                 "Check that all devices use the same unit"
             )

@@ -28,6 +28,11 @@ def test_a_sparse_feature_that_one_device_seldom_has_causes_no_note():
     assert not unit_notes({f"d-{at}": magnitudes(card, Dataset(each, each[:, :1])) for at, each in enumerate(x)})
 
 
+def test_an_idle_device_does_not_hide_the_unit_of_another():
+    sizes = (0, 20, 21, 20_000, 22, 19)
+    assert list(unit_notes({f"d-{at}": (size,) for at, size in enumerate(sizes)})) == ["d-3"]
+
+
 @pytest.mark.parametrize("sizes", [(1, 2, 4, 8, 16), (20, 21, 22, 30), (0, 1, 1, 1), (1, 9)])
 def test_unequal_machines_and_idle_sensors_cause_no_note(sizes):
     assert not unit_notes({f"d-{at}": (size,) for at, size in enumerate(sizes)})
