@@ -17,13 +17,16 @@ from fleetfed.cli.init import resume
 from fleetfed.cli.init.new_fleet import NewFleet
 from fleetfed.cli.init.sudo import as_operator
 from fleetfed.cli.join import systemd
+from fleetfed.cli.join.install import check_device_settings
 from fleetfed.cli.join.parser import VARIABLE
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE, JoinRecord
+from fleetfed.cli.join.settings import parse_changes
 from fleetfed.cli.server_options import read_inputs
 from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring
 from fleetfed.sdk.client.hub import Hub
+from fleetfed.shared import config
 from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.errors import ConfigError
 
@@ -58,6 +61,7 @@ class LocalSetup:
             ConfigError: The options do not fit this machine, or an earlier attempt.
             click.exceptions.Exit: `fleetfed join` failed, and has said why.
         """
+        self._check_settings()
         if not systemd.is_running():
             raise ConfigError("--here needs systemd. To run a fleet in the foreground, use `fleetfed quickstart`")
         if os.geteuid():
@@ -71,6 +75,16 @@ class LocalSetup:
         self._join_servers(keyring, inputs, joined)
         if self.has_device:
             self._join_device(keyring, has_joined="device" in joined)
+
+    def _check_settings(self) -> None:
+        """Find a mistake in the device's settings now. The device joins only after the servers have started."""
+        if self.settings is None:
+            return
+        declared = config.read(self.settings).get("device")
+        # The first join rejects a value that is not a table, before it starts anything.
+        if isinstance(declared, dict):
+            changes = parse_changes((), data=self.data).get("device", {})
+            check_device_settings(systemd.local_service("device"), declared=declared, changes=changes)
 
     def _join_servers(self, keyring: Keyring, inputs: dict[str, bytes], joined: dict[str, JoinRecord]) -> None:
         invitation = ""

@@ -217,12 +217,7 @@ def _plan(
     options: argparse.Namespace, invitation: Invitation | None, services: list[LocalService]
 ) -> list[Installation]:
     declared = config.read(options.settings) if options.settings else {}
-    changes = parse_changes(options.set)
-    if options.data:
-        data = changes.setdefault("device", {}).setdefault("data", {})
-        if not isinstance(data, dict):
-            raise ConfigError("--set device.data: expected a table of settings")
-        data["path"] = str(options.data.absolute())
+    changes = parse_changes(options.set, data=options.data)
     names = [each.name for each in services]
     unknown = [name for name, table in declared.items() if name not in KINDS or not isinstance(table, dict)]
     unknown += sorted(changes.keys() - set(names))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tomllib
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.cli.join.owner import read_text
@@ -21,8 +22,8 @@ _HEADING: Final = "# See docs/reference/settings.md. After a change, run `fleetf
 _FORM: Final = "SERVICE.SETTING=VALUE, such as device.data.scale=0.5"
 
 
-def parse_changes(assignments: Iterable[str]) -> Table:
-    """Return a table for each service that the options ``--set`` name.
+def parse_changes(assignments: Iterable[str], *, data: Path | None) -> Table:
+    """Return a table for each service that the options ``--set`` and ``--data`` change.
 
     Raises:
         ConfigError: An option has another form.
@@ -33,6 +34,11 @@ def parse_changes(assignments: Iterable[str]) -> Table:
         if "." not in key:
             raise ConfigError(f"{text}: expected {_FORM}")
         add_assignment(changes, text)
+    if data:
+        table = changes.setdefault("device", {}).setdefault("data", {})
+        if not isinstance(table, dict):
+            raise ConfigError("--set device.data: expected a table of settings")
+        table["path"] = str(data.absolute())
     return changes
 
 

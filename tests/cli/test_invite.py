@@ -43,6 +43,17 @@ def test_init_with_a_mistake_creates_nothing(tmp_path: Path, capsys: pytest.Capt
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(("key", "problem"), [("topc", "topc"), ("topic", "needs systemd")])
+def test_init_here_checks_the_device_settings_before_it_touches_the_machine(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, key: str, problem: str
+) -> None:
+    monkeypatch.setattr("fleetfed.cli.join.systemd.is_running", lambda: False)
+    settings = tmp_path / "topics.toml"
+    settings.write_text(f'[device.data.sensors]\nbroker.host = "localhost"\nchannels.flow.{key} = "plant/+/flow"\n')
+    assert run(f"init acme --hub hub --model digits --here --settings {settings} --dir {tmp_path}/a".split()) == 2
+    assert problem in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("validated", [False, True])
 def test_init_says_what_a_missing_validation_set_leaves_unprotected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], validated: bool
