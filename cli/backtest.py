@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import itertools
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fleetfed.cli import output
+from fleetfed.cli import durations, output
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
@@ -31,22 +30,10 @@ _FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
 _DESCRIPTION: Final = "detector.toml"
 
 
-def _seconds(_context: click.Context, _option: click.Parameter, text: str | None) -> float:
-    extras.require("demo", "fleetfed.device", purpose="a backtest")
-    from fleetfed.sdk.backtest.timeline import UNITS
-
-    if text is None or text == "0":
-        return 0.0
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(d|h|min|s)", text)
-    if not match:
-        raise click.BadParameter(f"expected a duration such as 7d, 12h, 30min or 400s, but got {text!r}")
-    return float(match[1]) * UNITS[match[2]]
-
-
 @click.command(
     epilog=output.example(
         "fleetfed backtest export.csv",
-        "fleetfed backtest export.csv --channel flow --channel current --learn 10min",
+        "fleetfed backtest export.csv --channel flow --channel current --learn 10m",
         "fleetfed backtest export.csv --margin 2 --out quieter",
         "fleetfed backtest logs --model classifier.toml",
     )
@@ -62,7 +49,7 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
 @click.option(
     "--learn",
     metavar="DURATION",
-    callback=_seconds,
+    type=durations.seconds,
     help="First part, which only trains, such as 14d.  [default: a week, or a third of a shorter log]",
 )
 @click.option(
@@ -70,7 +57,7 @@ def _seconds(_context: click.Context, _option: click.Parameter, text: str | None
     metavar="DURATION",
     default="7d",
     show_default=True,
-    callback=_seconds,
+    type=durations.seconds,
     help="Time between releases, or 0 for only one.",
 )
 @click.option(
@@ -99,7 +86,7 @@ def backtest(
     model: Path | None,
     settings: Path | None,
     out: Path | None,
-    learn: float,
+    learn: float | None,
     renew: float,
     margin: float | None,
     fleet_only: bool,
@@ -115,9 +102,11 @@ def backtest(
 
     The results are a description for `fleetfed init --model`, a CSV table, and a page with plots.
     """
+    extras.require("demo", "fleetfed.device", purpose="a backtest")
     from fleetfed.sdk.backtest import exports, replay, report
     from fleetfed.sdk.models import as_run
 
+    learn = learn or 0.0
     directory = _new_directory(out)
     data, configured_margin = _read_settings(settings) if settings else (None, ANOMALY_MARGIN)
     start = as_run(model, seed=seed) if model else None

@@ -1,4 +1,4 @@
-"""The types of ``--valid-for``."""
+"""The types of options that take a duration."""
 
 from __future__ import annotations
 
@@ -23,6 +23,16 @@ def milliseconds(*, max_days: int) -> Callable[[str], int]:
         return int(found[1]) * _UNITS[found[2]]
 
     return duration
+
+
+def seconds(text: str) -> float:
+    """Convert a duration such as ``30m`` or ``1.5d``, or a bare ``0``, to seconds."""
+    if text == "0":
+        return 0.0
+    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])", text)
+    if found is None:
+        raise click.BadParameter(f"{text!r}: expected a duration such as 400s, 30m, 12h or 7d")
+    return float(found[1]) * _UNITS[found[2]] / 1000
 
 
 def days(*, max_days: int) -> Callable[[str], int]:

@@ -98,7 +98,9 @@ def invite() -> None:
     metavar="ROUNDS|all",
     help="Participations that the privacy ledger starts with.  [default: all on known hardware, otherwise 0]",
 )
-@click.option("--tpm", type=FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.")
+@click.option(
+    "--tpm-identity", "tpm", type=FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`."
+)
 @click.option("--tpm-ca", type=FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
 @config_option
 @key_directory_option
@@ -119,7 +121,7 @@ def device(
 ) -> None:
     """Print the command that makes a machine a device. It is shown only once."""
     if (tpm is None) != (tpm_ca is None) or (tpm and count > 1):
-        raise click.UsageError("--tpm and --tpm-ca need each other, and cannot be combined with --count")
+        raise click.UsageError("--tpm-identity and --tpm-ca need each other, and cannot be combined with --count")
     if name and count > 1:
         raise click.UsageError("--id names one device, so it cannot be combined with --count")
     endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None

@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return its exit code."""
     if arguments is None:
         arguments = sys.argv[1:]
-    options = _parser().parse_args(arguments)
+    options = make_parser().parse_args(arguments)
     command: Command = options.command
     try:
         if "config" in options and options.config is None:
@@ -99,7 +99,8 @@ def _continue_in_sandbox(options: argparse.Namespace, arguments: Sequence[str]) 
     os.execv(command[0], command)  # noqa: S606 - our own program
 
 
-def _parser() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(
         prog="fleetfed-device",
@@ -145,7 +146,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     only = check.add_mutually_exclusive_group()
     only.add_argument(
-        "--json",
+        "--trial",
         action="store_true",
         help="run an upgrade's trial of each job instead, and print the problems as JSON (exit code 0)",
     )
@@ -286,9 +287,9 @@ def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "warning")
     # The settings can name code, and so can a module next to them.
     reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
-    config = _load_config(options.config, for_data=options.json or options.model is not None)
+    config = _load_config(options.config, for_data=options.trial or options.model is not None)
     reject_root(config.state, f"load the models in {config.state}")
-    if options.json:
+    if options.trial:
         return _print_trial(config, options.task)
     # Imported late, after the directory of the user's modules was added to the search path.
     from fleetfed.device.check import check, check_model

@@ -24,7 +24,7 @@ from fleetfed.broker.service import BrokerServiceConfig
 from fleetfed.cli.join.parser import make_parser as join_parser
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.device.cli import _parser as device_parser
+from fleetfed.device.cli import make_parser as device_parser
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.gateway.cli import make_parser as gateway_parser
 from fleetfed.gateway.config import GatewayConfig

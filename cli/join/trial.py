@@ -119,7 +119,7 @@ def _run(device: LocalService, environment: dict[str, str]) -> Outcome:
 
 
 def _command(device: LocalService) -> list[str]:
-    return [sys.executable, "-P", "-m", "fleetfed.device", "check", "--json", "--config", str(device.config_file)]
+    return [sys.executable, "-P", "-m", "fleetfed.device", "check", "--trial", "--config", str(device.config_file)]
 
 
 def _parse(output: bytes, ending: str) -> Outcome:

@@ -12,13 +12,13 @@ from fleetfed.shared.data.readings.windows import DAY
 from fleetfed.shared.errors import ConfigError
 
 WEEK: Final = 7 * DAY
-UNITS: Final = {"d": DAY, "h": 3600.0, "min": 60.0, "s": 1.0}
+_UNITS: Final = {"d": DAY, "h": 3600.0, "min": 60.0, "s": 1.0}
 
 
 def format_duration(seconds: float) -> str:
     """Return a duration in the largest unit of which it has at least two."""
-    unit = next((name for name, size in UNITS.items() if seconds >= 2 * size), "s")
-    return f"{round(seconds / UNITS[unit], 1):g} {unit}"
+    unit = next((name for name, size in _UNITS.items() if seconds >= 2 * size), "s")
+    return f"{round(seconds / _UNITS[unit], 1):g} {unit}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import errno
 import json
 
@@ -12,6 +13,9 @@ from fleetfed_testing.command_line import call, commands
 
 from fleetfed.cli import output
 from fleetfed.cli.app import cli, run
+from fleetfed.cli.join.parser import make_parser as join_parser
+from fleetfed.device.cli import make_parser as device_parser
+from fleetfed.gateway.cli import make_parser as gateway_parser
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError, StorageError
 
@@ -159,13 +163,41 @@ def test_help_groups_the_commands_and_shows_how_to_add_a_device() -> None:
     assert "fleetfed invite device" in text
 
 
+def member_options() -> list[argparse.Action]:
+    """Return the options of the commands that run without Click."""
+    parsers = [join_parser(), device_parser(), gateway_parser()]
+    options = []
+    while parsers:
+        for action in parsers.pop()._actions:
+            if action.option_strings:
+                options.append(action)
+            elif isinstance(action.choices, dict):
+                parsers += action.choices.values()
+    return options
+
+
 def test_an_option_is_a_flag_in_every_command_or_in_none() -> None:
     kinds: dict[str, set[bool]] = {}
     for path in LEAVES:
         for option in ALL[path].params:
             if isinstance(option, click.Option):
                 kinds.setdefault(option.opts[0], set()).add(option.is_flag)
+    for action in member_options():
+        # The conventional flag of a program itself. In a subcommand, it selects a model's version.
+        if action.dest != "version":
+            kinds.setdefault(action.option_strings[0], set()).add(action.nargs == 0)
     assert not [name for name, found in kinds.items() if len(found) > 1]
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "expected"),
+    [("backtest", "--learn", 1800), ("backtest", "--renew", 1800), ("invite device", "--valid-for", 1_800_000)],
+)
+def test_every_duration_spells_minutes_as_m(command: str, name: str, expected: int) -> None:
+    (option,) = (each for each in ALL[tuple(command.split())].params if name in each.opts)
+    assert option.type("30m") == expected
+    with pytest.raises(click.BadParameter, match="30m,"):
+        option.type("30min")
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def test_check_next_to_a_running_device_trains_its_unreleased_model_and_changes_
 
 
 def trial(directory: Path, capfd: pytest.CaptureFixture[str]) -> dict[str, str]:
-    assert run("check", "--json", "--config", directory / "device.toml") == 0
+    assert run("check", "--trial", "--config", directory / "device.toml") == 0
     return dict(json.loads(capfd.readouterr().out)["default"])
 
 

@@ -146,7 +146,7 @@ def test_runtime_lists_what_it_bundles_with_versions_and_licenses() -> None:
 
 def test_status_and_check_find_the_joined_device() -> None:
     assert json.loads(BOARD.shell("fleetfed-device status --json"))["pid"] == int(BOARD.process())
-    assert json.loads(BOARD.shell("fleetfed-device check --json"))["default"]["data"] == ""
+    assert json.loads(BOARD.shell("fleetfed-device check --trial"))["default"]["data"] == ""
     assert "with sudo" in BOARD.shell("! runuser -u nobody fleetfed-device status 2>&1")
 
 
@@ -331,7 +331,7 @@ def test_power_cut_during_an_upgrade_leaves_a_release_that_trains(kind: str, mom
     BOARD.shell(script)
     BOARD.cut_power()
     assert BOARD.running_version() == (new if moment == "switched" else old)
-    assert json.loads(BOARD.shell("fleetfed-device check --json"))["default"]["training"] == ""
+    assert json.loads(BOARD.shell("fleetfed-device check --trial"))["default"]["training"] == ""
 
 
 def test_masked_service_stays_off_after_a_boot() -> None:

@@ -17,7 +17,7 @@ from fleetfed_testing.sources import sources
 
 from fleetfed.cli.app import cli
 from fleetfed.cli.join.parser import make_parser as join_parser
-from fleetfed.device.cli import _parser as device_parser
+from fleetfed.device.cli import make_parser as device_parser
 from fleetfed.gateway.cli import make_parser as gateway_parser
 
 DOCUMENTS: Final = [

@@ -113,7 +113,7 @@ class NewMember:
         if not all(host and host.isascii() for host in self.hosts):
             raise ConfigError(f"{self.id}: a hostname is empty or not ASCII; write international names as xn--…")
         if self.key and self.role.certified is None:
-            raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --key")
+            raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --member-key")
         if not 1 <= self.days <= LIFELONG_DAYS:
             raise ConfigError(f"{self.id}: the validity period must be between 1 and 36500 days, not {self.days}")
         return self

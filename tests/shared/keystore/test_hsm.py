@@ -88,7 +88,7 @@ def test_identity_with_hsm_key_loads_without_the_pin(uri: str, tmp_path: Path, n
         assert run(["keys", "init", "--fleet", "demo", "--coordinator-key", uri, *where]) == 0
     else:
         assert run(["keys", "init", "--fleet", "demo", *where]) == 0
-        assert run(["keys", "issue", name, "--role", "coordinator", "--key", uri, *where]) == 0
+        assert run(["keys", "issue", name, "--role", "coordinator", "--member-key", uri, *where]) == 0
     (tmp_path / "pin").unlink()
     assert Identity.load(tmp_path / "keys" / "identities" / name).certificate.public_key == SigningKey.open(uri).public
 

@@ -60,9 +60,9 @@ def test_token_and_key_work_only_with_their_own_tpm(
     assert main(["tpm"]) == 0
     Path("d.tpm").write_text(capsys.readouterr().out)
     use("none")
-    assert "no CA in" in hub.fails("invite device --tpm d.tpm --tpm-ca keys/tls/infra.crt")
+    assert "no CA in" in hub.fails("invite device --tpm-identity d.tpm --tpm-ca keys/tls/infra.crt")
     assert not hub.enroller.tokens()
-    invitation = hub.invite(f"--tpm d.tpm --tpm-ca {factory}/issuer.pem")
+    invitation = hub.invite(f"--tpm-identity d.tpm --tpm-ca {factory}/issuer.pem")
     use("other")
     assert "tpm2_activatecredential" in hub.fails(f"join {invitation} --dir d")
     use("own")
