@@ -311,7 +311,10 @@ def _path(directory: Path) -> Decoder:
     def path(value: Any) -> Any:
         if type(value) is not str or not value:
             raise SchemaError("expected a path")
-        return directory / Path(value).expanduser()
+        try:
+            return directory / Path(value).expanduser()
+        except RuntimeError:
+            raise SchemaError(f"cannot find the home directory in {value!r}. Use an absolute path") from None
 
     return path
 

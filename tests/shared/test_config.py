@@ -69,6 +69,7 @@ def test_config_loads_into_a_dataclass_with_paths_relative_to_the_file(tmp_path:
         ({"broker": {"host": "h"}, "tags": ["a", 1]}, "tags.1: expected str, found int"),
         ({"broker": {"host": "h"}, "rate": float("nan")}, "rate: nan is not a finite number"),
         ({"broker": {"host": "h"}, "data": ""}, "data: expected a path"),
+        ({"broker": {"host": "h"}, "data": "~no-such-user/x"}, "data: cannot find the home directory"),
         ({"broker": {"host": "h"}, "wait": "soon"}, "wait: expected float, found str"),
     ],
 )
