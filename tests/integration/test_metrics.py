@@ -57,5 +57,6 @@ async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path
         (row,) = private.history
         assert row["epsilon"]
         assert 0 < abs(row["holdout_accuracy"] - exact) < 6 * row["holdout_noise"]
-        assert row["holdout_noise"] < 0.2
+        # The inverse is the noisy total in standard deviations: about 6.3, plus a standard normal variable.
+        assert 2 < 1 / row["holdout_noise"] < 11
         assert not private.metrics.sites
