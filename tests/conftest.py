@@ -100,6 +100,14 @@ def _empty_user_config() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _signal_mask_restored() -> Iterator[None]:
+    """A device that runs in this process blocks SIGTERM. A later test's broker would inherit that, and never stop."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    yield
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--skip-passed", type=Path, metavar="REPORT", help="deselect what has passed in a JUnit report")
 
