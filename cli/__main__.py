@@ -39,7 +39,7 @@ def main() -> None:
 
 
 def _needed_extra() -> str:
-    # The extra `demo` includes `coordinator`, but has no Debian package. There, fleetfed-server comes first.
+    # The extra `demo` includes `coordinator`, but has no Debian package. A packaged machine needs fleetfed-server.
     if sys.argv[1:2] in (["demo"], ["quickstart"], ["bench"]) and not layout.is_packaged():
         return "demo"
     return "coordinator"

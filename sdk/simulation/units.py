@@ -15,7 +15,7 @@ from fleetfed.shared.wire.analytics import MAX_CHANNELS
 _SAMPLED: Final = 64
 _MIN_DEVICES: Final = 4
 _MIN_ACTIVE_SHARE: Final = 0.75
-"""A feature that is mostly zero on more than the remaining devices is sparse, and is not compared."""
+"""A feature is compared only if it is mostly nonzero on at least this share of the devices."""
 _DIFFERENT: Final = 2.5
 _SIMILAR: Final = 1.5
 """A device stands out if it differs from the median by the first factor, and no other by the second."""
