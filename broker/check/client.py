@@ -123,8 +123,8 @@ class Client:
 
     async def subscribe(self, *filters: str) -> Rejection | None:
         """Subscribe; return None if the broker granted all filters."""
-        # NATS takes about a second for each filter.
-        return await self._request(lambda: self._connection.subscribe(filters), answers=len(filters))
+        # NATS takes about a second for each filter. A retry would hide a failure that the check should report.
+        return await self._request(lambda: self._connection.subscribe(filters, attempts=1), answers=len(filters))
 
     async def wait(self, condition: Callable[[], object], *, expected: bool = True) -> bool:
         """Return whether messages arrive that make ``condition`` true; the wait is shorter unless ``expected``."""

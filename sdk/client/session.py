@@ -27,14 +27,13 @@ from fleetfed.shared.mqtt.diagnosis import ConnectionTrouble, diagnose, explain_
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.quota import Pacer, reconnect_pause
 from fleetfed.shared.mqtt.reconnect import Addresses, Backoff
+from fleetfed.shared.mqtt.suback import subscribe_with_retries
 from fleetfed.shared.wire import limits, tasks
 
 _log = logging.getLogger(__name__)
 
 _STEP: Final = 1.5
 """Seconds for each step of a diagnosis, which begins when the caller's own timeout is over."""
-_FAILURE: Final = 0x80
-"""The code with which an MQTT 3.1.1 broker rejects a subscription."""
 
 
 class OperatorSession:
@@ -149,12 +148,12 @@ class OperatorSession:
         return self._connection
 
     async def _subscribe(self, connection: Connection, filters: Sequence[str]) -> None:
-        wanted = [(self._at_broker(each), 1) for each in filters]
-        await self._pacer.subscribing()
-        codes = await connection.call(lambda client: client.subscribe(wanted))
-        for (name, _), code in zip(wanted, codes, strict=False):
-            if code == _FAILURE:
-                raise SubscribeRejectedError(name, _FAILURE)
+        async def send(names: Sequence[str]) -> list[int]:
+            codes = await connection.call(lambda client: client.subscribe([(name, 1) for name in names]))
+            return [code.value if isinstance(code, ReasonCode) else code for code in codes]
+
+        by_name = {self._at_broker(each): each for each in filters}
+        await subscribe_with_retries(send, list(by_name), self._pacer, lambda name: by_name[name] in self._filters)
 
     async def _connect_once(self) -> bool:
         """Make one connection and keep it until it ends; return whether to try another node without a pause."""

@@ -16,7 +16,7 @@ from typing import Final
 from fleetfed.shared.clock import format_duration, format_time, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.errors import QUOTA_CODES
+from fleetfed.shared.mqtt.errors import QUOTA_CODES, SubscribeRejectedError
 from fleetfed.shared.mqtt.network import check_files
 from fleetfed.shared.mqtt.reachability import MAYBE_REVOKED, try_each_step
 from fleetfed.shared.mqtt.reasons import ReasonCode
@@ -190,6 +190,14 @@ class ConnectionTrouble:
             "a second identity with `fleetfed invite`"
         )
         return taken_over
+
+    def subscription_rejected(self, connection: ConnectionConfig, error: SubscribeRejectedError) -> None:
+        """Record that the client closes its connection because the broker rejected a filter."""
+        self._complain(
+            f"the broker at {connection.host}:{connection.port} rejected the subscription to {error.topic} "
+            f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}. "
+            "In a cluster, check that every node is running"
+        )
 
     def _complain(self, cause: str) -> None:
         """Log ``cause`` as an error when it changes, and hourly."""

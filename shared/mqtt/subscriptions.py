@@ -27,6 +27,10 @@ class Subscriptions:
         self._state = state
         self.add_permanent(permanent)
 
+    def is_wanted(self, topic_filter: str) -> bool:
+        """Return whether the session wants this filter now."""
+        return topic_filter in self.wanted
+
     def add_permanent(self, filters: Sequence[str]) -> None:
         """Add filters that the next process will want too."""
         self._permanent.update(filters)

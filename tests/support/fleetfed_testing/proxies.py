@@ -6,6 +6,7 @@ import contextlib
 import socket
 import struct
 import threading
+from collections import Counter
 from collections.abc import Callable
 from typing import Self
 
@@ -155,6 +156,8 @@ class RawBroker(_Server):
         confirmed: number of PUBACKs from the client.
         confirms: whether to confirm what the client publishes.
         confirmation: the two bytes of a confirmation before the packet identifier.
+        requested: the filters of each SUBSCRIBE so far.
+        failures: for each filter, the number of further requests that fail with code 0x80.
     """
 
     def __init__(self, flood: list[bytes], *, confirms: bool = True, silent: bool = False) -> None:
@@ -163,6 +166,8 @@ class RawBroker(_Server):
         self.silent = silent
         self.confirmed = 0
         self.confirmation = b"\x40\x02"
+        self.requested: list[list[str]] = []
+        self.failures: Counter[str] = Counter()
         self._sending = threading.Lock()
         super().__init__()
 
@@ -184,8 +189,7 @@ class RawBroker(_Server):
                 if kind == 1:
                     self._send(client, _CONNACK_OK)
                 elif kind == 8:
-                    granted = body.count(b"\x01", 2)  # one requested QoS byte per filter; filters are printable
-                    self._send(client, bytes([0x90, 2 + granted]) + body[:2] + b"\x01" * granted)
+                    self._send(client, self._suback(body))
                     self._spawn(self._pour, client)
                 elif kind == 4:
                     self.confirmed += 1
@@ -194,6 +198,18 @@ class RawBroker(_Server):
                     self._send(client, self.confirmation + body[2 + size : 4 + size])
                 elif kind == 12:
                     self._send(client, b"\xd0\x00")
+
+    def _suback(self, subscribe: bytes) -> bytes:
+        filters = []
+        rest = subscribe[2:]
+        while rest:
+            (size,) = struct.unpack_from("!H", rest)
+            filters.append(rest[2 : 2 + size].decode())
+            rest = rest[3 + size :]
+        codes = bytes(0x80 if self.failures[each] else 1 for each in filters)
+        self.failures -= Counter(filters)
+        self.requested.append(filters)
+        return bytes([0x90, 2 + len(codes)]) + subscribe[:2] + codes
 
     def _send(self, client: socket.socket, packet: bytes) -> None:
         with self._sending:

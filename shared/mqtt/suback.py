@@ -1,0 +1,62 @@
+"""Send a SUBSCRIBE, check the broker's SUBACK, and retry the filters that timed out inside the broker.
+
+MQTT 3.1.1 has one code for every failure. An access list denies a filter at once. A NATS cluster that has lost a node
+fails some filters at random, after a timeout of four seconds. Reconnecting does not help, because a new connection
+needs all of its filters to succeed together.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from fleetfed.shared.mqtt.errors import SubscribeRejectedError
+from fleetfed.shared.mqtt.quota import Pacer
+from fleetfed.shared.mqtt.reasons import ReasonCode
+
+_log = logging.getLogger(__name__)
+
+SLOW_FAILURE: Final = 2.0
+"""Seconds after which a failure without a reason counts as a timeout. They also space the attempts."""
+ATTEMPTS: Final = 8
+"""Attempts per filter on one connection."""
+
+
+async def subscribe_with_retries(
+    send: Callable[[Sequence[str]], Awaitable[Sequence[int]]],
+    filters: Sequence[str],
+    pacer: Pacer,
+    is_wanted: Callable[[str], bool],
+    attempts: int = ATTEMPTS,
+) -> None:
+    """Return when the broker has granted every filter that is still wanted.
+
+    Args:
+        send: sends one SUBSCRIBE, and returns the reason codes of its SUBACK.
+        filters: as many as fit into one SUBSCRIBE.
+        pacer: delays each attempt.
+        is_wanted: checked before each attempt, so that a retry does not undo an UNSUBSCRIBE.
+        attempts: the limit for each filter.
+
+    Raises:
+        SubscribeRejectedError: the broker denied a filter, or the last attempt failed.
+    """
+    for attempt in range(1, attempts + 1):
+        filters = [each for each in filters if is_wanted(each)]
+        if not filters:
+            return
+        await pacer.subscribing()
+        began = time.monotonic()
+        codes = dict(zip(filters, await send(filters), strict=False))
+        may_retry = attempt < attempts and time.monotonic() - began >= SLOW_FAILURE
+        failed = []
+        for each in filters:
+            code = codes.get(each, ReasonCode.UNSPECIFIED)
+            if code == ReasonCode.UNSPECIFIED and may_retry:
+                _log.info("the subscription to %s failed (attempt %d of %d)", each, attempt, attempts)
+                failed.append(each)
+            elif code >= ReasonCode.UNSPECIFIED:
+                raise SubscribeRejectedError(each, code)
+        filters = failed
