@@ -23,7 +23,7 @@ from fleetfed.sdk.client.connection import Connection, in_daemon_thread
 from fleetfed.sdk.client.locks import NoFreeSlotError
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import ConnectionTrouble, diagnose, explain_rejection
+from fleetfed.shared.mqtt.diagnosis import CLUSTER_HINT, ConnectionTrouble, diagnose, explain_rejection
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.quota import Pacer, reconnect_pause
 from fleetfed.shared.mqtt.reconnect import Addresses, Backoff
@@ -179,9 +179,10 @@ class OperatorSession:
     async def _use(self, config: ConnectionConfig, connection: Connection) -> None:
         """Subscribe, and offer the connection to callers until it ends."""
         self._connection = connection
-        self._rejection = ""
+        self._rejection = f"the broker accepted the connection, but has not granted the subscriptions. {CLUSTER_HINT}"
         try:
             await self._subscribe(connection, list(self._filters))
+            self._rejection = ""
             self._trouble.connected()
             self._online.set()
             _log.info("%s: connected to %s:%d", config.client_id, config.host, config.port)

@@ -28,6 +28,7 @@ from fleetfed.shared.trust.x509 import ValidityPeriod
 _log = logging.getLogger(__name__)
 
 _DAY: Final = 86_400_000
+CLUSTER_HINT: Final = "In a cluster, check that every node is running"
 _REPEAT: Final = 3600.0
 """Seconds until the same reason is a warning again."""
 _OFTEN: Final = 4
@@ -196,15 +197,18 @@ class ConnectionTrouble:
         self._complain(
             f"the broker at {connection.host}:{connection.port} rejected the subscription to {error.topic} "
             f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}. "
-            "In a cluster, check that every node is running"
+            f"{CLUSTER_HINT}",
+            # The node and the filter may differ with each attempt.
+            key=f"subscription {error.code}",
         )
 
-    def _complain(self, cause: str) -> None:
-        """Log ``cause`` as an error when it changes, and hourly."""
+    def _complain(self, cause: str, key: str = "") -> None:
+        """Log ``cause`` as an error hourly, and when ``key`` changes. The default key is the cause."""
         self._blame(cause)
+        key = key or cause
         now = time.monotonic()
-        if self.cause != self._told or now - self._told_at >= _REPEAT:
-            self._told = self.cause
+        if key != self._told or now - self._told_at >= _REPEAT:
+            self._told = key
             self._told_at = now
             _log.error("%s", self.cause)
 

@@ -19,9 +19,10 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 _log = logging.getLogger(__name__)
 
 SLOW_FAILURE: Final = 2.0
-"""Seconds after which a failure without a reason counts as a timeout. They also space the attempts."""
+"""Seconds after which a failure without a reason counts as a timeout. They also space the attempts. On a slow link,
+a denial can take as long, and is retried too."""
 ATTEMPTS: Final = 8
-"""Attempts per filter on one connection."""
+"""Attempts per filter in one call."""
 
 
 async def subscribe_with_retries(

@@ -304,3 +304,12 @@ async def test_filter_that_times_out_is_retried_on_the_same_connection(monkeypat
             await eventually(lambda: one.connects)
         assert broker.requested == [["up"]] * 3
         assert broker.accepted == 1
+
+
+async def test_diagnosis_while_subscriptions_are_pending_names_them() -> None:
+    with RawBroker([]) as broker:
+        broker.may_grant.clear()
+        async with process(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="alice")) as one:
+            await eventually(lambda: broker.requested)
+            assert "has not granted the subscriptions" in await one.session.diagnose()
+            broker.may_grant.set()

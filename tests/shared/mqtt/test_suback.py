@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from fleetfed_testing.mqtt_peer import MakePeer
@@ -13,7 +15,8 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.shared.mqtt import session, suback
 from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol
-from fleetfed.shared.mqtt.errors import SubscribeRejectedError
+from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
+from fleetfed.shared.mqtt.quota import Pacer
 
 
 @pytest.fixture
@@ -39,18 +42,27 @@ async def test_only_filters_that_time_out_are_retried_on_the_same_connection(bro
 
 
 @pytest.mark.parametrize(
-    ("threshold", "requests"),
-    [pytest.param(0.0, suback.ATTEMPTS, id="timeout"), pytest.param(math.inf, 1, id="denial")],
+    ("code", "seconds", "requests"),
+    [
+        pytest.param(0x80, 4.0, suback.ATTEMPTS, id="timeout"),
+        pytest.param(0x80, 0.1, 1, id="prompt-denial"),
+        pytest.param(0x87, 4.0, 1, id="slow-denial-with-reason"),
+    ],
 )
 async def test_filter_that_always_fails_is_rejected_after_limited_requests(
-    broker: RawBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch, threshold: float, requests: int
+    monkeypatch: pytest.MonkeyPatch, code: int, seconds: float, requests: int
 ) -> None:
-    monkeypatch.setattr(suback, "SLOW_FAILURE", threshold)
-    broker.failures["chunk"] = 100
-    one = await peer(config(broker))
+    sent: list[Sequence[str]] = []
+    monkeypatch.setattr(suback, "time", SimpleNamespace(monotonic=lambda: 1000 + seconds * len(sent)))
+
+    async def send(filters: Sequence[str]) -> list[int]:
+        sent.append(filters)
+        return [code]
+
+    pacer = Pacer(ConnectionConfig(host="127.0.0.1", port=1883, client_id="d-1"))
     with pytest.raises(SubscribeRejectedError, match="chunk"):
-        await one.session.subscribe(["chunk"])
-    assert len(broker.requested) == requests
+        await suback.subscribe_with_retries(send, ["chunk"], pacer, lambda _: True)
+    assert len(sent) == requests
 
 
 async def test_filter_that_is_dropped_during_an_attempt_is_not_retried(broker: RawBroker, peer: MakePeer) -> None:
@@ -63,12 +75,25 @@ async def test_filter_that_is_dropped_during_an_attempt_is_not_retried(broker: R
     assert broker.requested == [["chunk"]]
 
 
-async def test_rejected_subscription_is_reported_once_and_not_as_a_duplicate_identity(
+async def test_filter_that_is_added_while_connecting_is_subscribed(broker: RawBroker, peer: MakePeer) -> None:
+    broker.may_grant.clear()
+    one = await peer(config(broker), "plan", connected=False)
+    await eventually(lambda: broker.requested)
+    with pytest.raises(SessionLostError):
+        await one.session.subscribe(["late"])
+    broker.may_grant.set()
+    await eventually(lambda: one.session.connected)
+    assert broker.requested == [["plan"], ["late"]]
+
+
+async def test_subscription_that_every_node_rejects_is_logged_once_and_not_as_a_duplicate_identity(
     broker: RawBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broker.failures["plan"] = 6 * suback.ATTEMPTS
-    one = await peer(config(broker), "plan")
-    await eventually(lambda: broker.accepted == 7)
-    assert caplog.text.count("rejected the subscription to plan") == 1
-    assert "another process" not in caplog.text
-    assert one.session.trouble.cause == ""
+    with RawBroker([]) as other:
+        broker.failures["plan"] = other.failures["plan"] = 1_000_000
+        one = await peer(replace(config(broker), others=(f"127.0.0.1:{other.port}",)), "plan", connected=False)
+        await eventually(lambda: min(broker.accepted, other.accepted) > 3)
+        assert "rejected the subscription to plan" in one.session.trouble.cause
+        assert caplog.text.count("rejected the subscription") == 1
+        assert "another process" not in caplog.text
+        await one.stop()

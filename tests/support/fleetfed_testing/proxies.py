@@ -158,6 +158,7 @@ class RawBroker(_Server):
         confirmation: the two bytes of a confirmation before the packet identifier.
         requested: the filters of each SUBSCRIBE so far.
         failures: for each filter, the number of further requests that fail with code 0x80.
+        may_grant: SUBACKs wait while this event is cleared.
     """
 
     def __init__(self, flood: list[bytes], *, confirms: bool = True, silent: bool = False) -> None:
@@ -168,6 +169,8 @@ class RawBroker(_Server):
         self.confirmation = b"\x40\x02"
         self.requested: list[list[str]] = []
         self.failures: Counter[str] = Counter()
+        self.may_grant = threading.Event()
+        self.may_grant.set()
         self._sending = threading.Lock()
         super().__init__()
 
@@ -209,6 +212,7 @@ class RawBroker(_Server):
         codes = bytes(0x80 if self.failures[each] else 1 for each in filters)
         self.failures -= Counter(filters)
         self.requested.append(filters)
+        self.may_grant.wait(PATIENCE)
         return bytes([0x90, 2 + len(codes)]) + subscribe[:2] + codes
 
     def _send(self, client: socket.socket, packet: bytes) -> None:
