@@ -11,7 +11,7 @@ from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.devices import DeviceList
-from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind
+from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind
 from fleetfed.shared.wire.messages import DeviceCount, Need, Presence
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.topics import MemberTopic
@@ -44,6 +44,7 @@ class SiteServer:
         self._clock = clock
         self._send_time = send_time
         self._on_other_format = on_other_format
+        self._latest: dict[MemberTopic, HeaderFields] = {}
         self.limits = MemberLimits()
 
     def presence(self, topic: MemberTopic, payload: bytes, *, live: bool) -> Presence | None:
@@ -63,22 +64,39 @@ class SiteServer:
 
     def device_count(self, topic: MemberTopic, payload: bytes) -> tuple[DeviceCount, Certificate]:
         """Return a gateway's device count and its certificate."""
-        count, _, certificate = self._verifier.open(
+        count, header, certificate = self._verifier.open(
             payload, DeviceCount, kind=MessageKind.DEVICE_COUNT, now=self._clock(), sender=topic.member
         )
         if count.site != certificate.site:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"{topic.member} sent a device count for a different site ({count.site})"
             )
+        self._check_order(topic, header.fields)
         return count, certificate
 
     def device_list(self, topic: MemberTopic, payload: bytes) -> DeviceList:
         """Return a gateway's device list."""
-        kind = MessageKind.DEVICES
-        return self._verifier.open(payload, DeviceList, kind=kind, now=self._clock(), sender=topic.member)[0]
+        devices, header, _ = self._verifier.open(
+            payload, DeviceList, kind=MessageKind.DEVICES, now=self._clock(), sender=topic.member
+        )
+        self._check_order(topic, header.fields)
+        return devices
 
     def need(self, topic: MemberTopic, payload: bytes) -> Need:
         """Return a request for missing chunks. Each chunk counts against the member's rate limit."""
         need = codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE)
         self.limits.spend(topic, len(need.missing), self._clock())
         return need
+
+    def _check_order(self, topic: MemberTopic, report: HeaderFields) -> None:
+        """Record a verified report, or reject it as `REPLAYED` if a later one has arrived.
+
+        NATS redelivers an unacknowledged message after later ones. A gateway reports only changes, so the old report
+        would stay in effect.
+        """
+        latest = self._latest.get(topic, report)
+        # Neither field suffices alone: a clock can be set back, and a gateway that lost its state counts from 1.
+        is_older = report.sequence < latest.sequence and report.issued_at <= latest.issued_at
+        if is_older and report.sender == latest.sender:
+            raise RemoteProtocolError(RejectReason.REPLAYED, f"a later report from {topic.member} has already arrived")
+        self._latest[topic] = report

@@ -15,15 +15,17 @@ from fleetfed.shared.node.site import SiteServer
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.messages import MemberState, Need, Presence
+from fleetfed.shared.wire.devices import DeviceList
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, Need, Presence
 from fleetfed.shared.wire.topics import MemberKind, MemberTopic, SiteTopics, Verb, parse
 
 FLEET = SignedFleet()
 READY = Presence(state=MemberState.READY, session=1, since=FLEET.now, software="gateway")
 
 
-def topic(kind: MemberKind, verb: Verb) -> MemberTopic:
-    parsed = parse(SiteTopics(FLEET.name, "north").up(kind, "m-1", verb))
+def topic(kind: MemberKind, verb: Verb, member: str = "m-1") -> MemberTopic:
+    parsed = parse(SiteTopics(FLEET.name, "north").up(kind, member, verb))
     assert isinstance(parsed, MemberTopic)
     return parsed
 
@@ -41,6 +43,16 @@ class Site:
 
     def presence(self, said: Presence, *, kind: MemberKind = MemberKind.GATEWAY, live: bool = True) -> Presence | None:
         return self.server.presence(topic(kind, Verb.STATE), codec.encode(said), live=live)
+
+    def report(self, verb: Verb, *, sequence: int, age: int, gateway: str = "g-south") -> None:
+        identity = FLEET.identity(gateway, Role.GATEWAY, "south")
+        signer = identity.signer(sequence=lambda: sequence, randomness=FLEET.randomness)
+        where, now = topic(MemberKind.GATEWAY, verb, gateway), FLEET.now - age
+        if verb is Verb.DEVICES:
+            self.server.device_list(where, signer.sign(MessageKind.DEVICES, DeviceList(), now=now).encode())
+        else:
+            count = DeviceCount(site="south", level=0, devices=2, ready=2, sleeping=0, lost=0)
+            self.server.device_count(where, signer.sign(MessageKind.DEVICE_COUNT, count, now=now).encode())
 
 
 @pytest.mark.parametrize(
@@ -72,3 +84,33 @@ def test_each_requested_chunk_counts_against_the_rate_limit() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         server.need(*request)
     assert caught.value.reason is RejectReason.OVERLOADED
+
+
+@pytest.mark.parametrize("verb", [Verb.DEVICE_COUNT, Verb.DEVICES])
+@pytest.mark.parametrize("age", [0, 30_000])
+def test_report_that_is_redelivered_after_a_later_one_is_rejected(verb: Verb, age: int) -> None:
+    site = Site()
+    site.report(verb, sequence=14, age=age)
+    site.report(verb, sequence=35, age=0)
+    with pytest.raises(RemoteProtocolError) as caught:
+        site.report(verb, sequence=14, age=age)
+    assert caught.value.reason is RejectReason.REPLAYED
+
+
+@pytest.mark.parametrize(
+    ("sequence", "age"),
+    [pytest.param(35, 10, id="copy"), pytest.param(36, 20, id="clock-set-back"), pytest.param(1, 0, id="state-lost")],
+)
+def test_report_that_is_not_older_by_both_sequence_and_time_is_accepted(sequence: int, age: int) -> None:
+    site = Site()
+    site.report(Verb.DEVICE_COUNT, sequence=35, age=10)
+    site.report(Verb.DEVICE_COUNT, sequence=sequence, age=age)
+
+
+def test_later_report_does_not_block_another_topic_or_a_replaced_key() -> None:
+    site = Site()
+    site.report(Verb.DEVICE_COUNT, sequence=35, age=0)
+    site.report(Verb.DEVICES, sequence=1, age=10)
+    site.report(Verb.DEVICE_COUNT, sequence=1, age=10, gateway="g-east")
+    del FLEET.identities["g-south"]
+    site.report(Verb.DEVICE_COUNT, sequence=1, age=10)
