@@ -22,7 +22,7 @@ class SequenceFile:
     It is written once per block of 1024 numbers, so a crash skips some and repeats none, and flash wear stays low.
 
     A corrupt file is replaced by a number from the clock, which is far above any that counting reaches. A repeated
-    number would be harmless anyway: it only orders messages that were signed in the same millisecond.
+    number would be harmless anyway: it only orders messages whose times do not increase.
     """
 
     def __init__(self, path: Path) -> None:

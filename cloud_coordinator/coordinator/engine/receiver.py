@@ -218,8 +218,13 @@ class CoordinatorReceiver:
             self.membership.update()
 
     def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
+        fields = parse_header(payload).fields
+        waiting = self._lists.get(topic)
+        if waiting is not None and fields.sequence < parse_header(waiting).fields.sequence:
+            # A redelivered list must not displace a later one. Only verified lists can be ordered.
+            self._read_waiting_list(topic)
         # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
-        if parse_header(payload).fields.raw_size < _LONG_LIST or len(self._lists) >= _MAX_LISTS:
+        if fields.raw_size < _LONG_LIST or len(self._lists) >= _MAX_LISTS:
             self._lists.pop(topic, None)
             self._read_list(topic, payload)
             return
@@ -229,14 +234,16 @@ class CoordinatorReceiver:
 
     async def _read_lists(self) -> None:
         while self._lists:
-            topic = next(iter(self._lists))
-            try:
-                self._read_list(topic, self._lists.pop(topic))
-            except RemoteProtocolError as error:
-                self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
+            self._read_waiting_list(next(iter(self._lists)))
             if self._lists:
                 # A command takes several turns of the event loop.
                 await asyncio.sleep(0.005)
+
+    def _read_waiting_list(self, topic: MemberTopic) -> None:
+        try:
+            self._read_list(topic, self._lists.pop(topic))
+        except RemoteProtocolError as error:
+            self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
 
     def _read_list(self, topic: MemberTopic, payload: bytes) -> None:
         self.fleet.update_devices(topic.member, self._server.device_list(topic, payload))

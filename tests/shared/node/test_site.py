@@ -114,3 +114,9 @@ def test_later_report_does_not_block_another_topic_or_a_replaced_key() -> None:
     site.report(Verb.DEVICE_COUNT, sequence=1, age=10, gateway="g-east")
     del FLEET.identities["g-south"]
     site.report(Verb.DEVICE_COUNT, sequence=1, age=10)
+
+
+def test_report_from_a_clock_that_was_ahead_does_not_block_a_gateway_that_lost_its_state() -> None:
+    site = Site()
+    site.report(Verb.DEVICE_COUNT, sequence=35, age=-2 * TOLERANCE)
+    site.report(Verb.DEVICE_COUNT, sequence=1, age=0)

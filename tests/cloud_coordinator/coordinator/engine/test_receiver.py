@@ -235,3 +235,17 @@ async def test_long_device_lists_are_deferred_and_the_latest_is_applied(round_: 
     await world.settle()
     assert len(world.coordinator.fleet.lists["north"].devices) == latest
     assert world.coordinator.context.rejected.snapshot() == {"wrong_sender": 1}
+
+
+@pytest.mark.parametrize("earlier", [3, 1900])
+async def test_redelivered_device_list_does_not_displace_a_deferred_later_one(round_: Open, earlier: int) -> None:
+    world = round_.world
+    old, new = (
+        ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(devices)]).listed(now=world.clock.now)
+        for devices in (earlier, 2000)
+    )
+    for listed in (new, old):
+        await world.inbox.message(world.topics.up(MemberKind.GATEWAY, "north", Verb.DEVICES), listed)
+    await world.settle()
+    assert len(world.coordinator.fleet.lists["north"].devices) == 2000
+    assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
