@@ -56,7 +56,7 @@ _THREAD_FROM_BYTES: Final = 256 * limits.KIB
 _LONG_LIST: Final = 16 * limits.KIB
 """Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
 _MAX_LISTS: Final = 1000
-"""Most device lists that wait. Further ones are read at once, which slows down their senders."""
+"""Most gateways whose device lists wait. Further lists are read at once, which slows down their senders."""
 _BUDGET: Final = 4096 * limits.KIB * limits.KIB
 """Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
 
@@ -95,7 +95,7 @@ class CoordinatorReceiver:
 
     def __post_init__(self) -> None:
         self._in_progress: dict[tuple[str, Verb], _InProgress] = {}
-        self._lists: dict[MemberTopic, bytes] = {}
+        self._lists: dict[MemberTopic, list[bytes]] = {}
         self._stopped = False
         self._reassemblers = {
             verb: MessageReassembler(
@@ -220,9 +220,10 @@ class CoordinatorReceiver:
     def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
         fields = parse_header(payload).fields
         waiting = self._lists.get(topic)
-        if waiting is not None and fields.sequence < parse_header(waiting).fields.sequence:
-            # A redelivered list must not displace a later one. Only verified lists can be ordered.
-            self._read_waiting_list(topic)
+        if waiting and fields.sequence < parse_header(waiting[0]).fields.sequence:
+            # A redelivered list must not displace a later one. Only verified lists can be ordered, so both wait.
+            self._lists[topic] = [waiting[0], payload]
+            return
         # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
         if fields.raw_size < _LONG_LIST or len(self._lists) >= _MAX_LISTS:
             self._lists.pop(topic, None)
@@ -230,20 +231,19 @@ class CoordinatorReceiver:
             return
         if not self._lists:
             self.executor.background.spawn(self._read_lists())
-        self._lists[topic] = payload
+        self._lists[topic] = [payload]
 
     async def _read_lists(self) -> None:
         while self._lists:
-            self._read_waiting_list(next(iter(self._lists)))
+            topic = next(iter(self._lists))
+            for payload in self._lists.pop(topic):
+                try:
+                    self._read_list(topic, payload)
+                except RemoteProtocolError as error:
+                    self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
             if self._lists:
                 # A command takes several turns of the event loop.
                 await asyncio.sleep(0.005)
-
-    def _read_waiting_list(self, topic: MemberTopic) -> None:
-        try:
-            self._read_list(topic, self._lists.pop(topic))
-        except RemoteProtocolError as error:
-            self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
 
     def _read_list(self, topic: MemberTopic, payload: bytes) -> None:
         self.fleet.update_devices(topic.member, self._server.device_list(topic, payload))

@@ -249,3 +249,18 @@ async def test_redelivered_device_list_does_not_displace_a_deferred_later_one(ro
     await world.settle()
     assert len(world.coordinator.fleet.lists["north"].devices) == 2000
     assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
+
+
+async def test_long_device_lists_in_reverse_order_are_deferred_and_only_two_are_read(round_: Open) -> None:
+    world = round_.world
+    before = world.coordinator.fleet.lists.get("north")
+    lists = [
+        ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(devices)]).listed(now=world.clock.now)
+        for devices in range(1996, 2001)
+    ]
+    for listed in reversed(lists):
+        await world.inbox.message(world.topics.up(MemberKind.GATEWAY, "north", Verb.DEVICES), listed)
+    assert world.coordinator.fleet.lists.get("north") is before
+    await world.settle()
+    assert len(world.coordinator.fleet.lists["north"].devices) == 2000
+    assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
