@@ -56,7 +56,7 @@ _THREAD_FROM_BYTES: Final = 256 * limits.KIB
 _LONG_LIST: Final = 16 * limits.KIB
 """Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
 _MAX_LISTS: Final = 1000
-"""Most gateways whose device lists wait. Further lists are read at once, which slows down their senders."""
+"""At most this many gateways have lists waiting. Further lists are read at once, which slows down their senders."""
 _BUDGET: Final = 4096 * limits.KIB * limits.KIB
 """Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
 
@@ -95,6 +95,7 @@ class CoordinatorReceiver:
 
     def __post_init__(self) -> None:
         self._in_progress: dict[tuple[str, Verb], _InProgress] = {}
+        # At most two lists of a gateway wait: the one with the highest sequence number, then the last to arrive.
         self._lists: dict[MemberTopic, list[bytes]] = {}
         self._stopped = False
         self._reassemblers = {
