@@ -202,7 +202,7 @@ class Gateway(Service):
             state,
             self.relay,
             self.upstream,
-            trust=lambda: self.trust.bundle,
+            trust=lambda: self.trust.kept,
             publish=partial(self._above.publish, self.upstream.up(MemberKind.GATEWAY, self.id, Verb.HELD)),
         )
         self.receiver = GatewayReceiver(
@@ -226,7 +226,7 @@ class Gateway(Service):
             # Telemetry is only read by monitoring.
             on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
         )
-        if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin"):
+        if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin", identity.revocations):
             self._relay_revocations(revoked)
         if self.trust.bundle:
             self._below.retain(self.site.broadcast(Broadcast.TRUST), self.trust.bundle)

@@ -28,7 +28,7 @@ from fleetfed.shared.node.hub_client import NotReachedError, fetch_ca
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, FLEET_FILE, KEY_FILE, Identity
-from fleetfed.shared.trust.invitation import Invitation, pin
+from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 
 _RETRY: Final = 5.0
 
@@ -130,10 +130,13 @@ class DeviceJoin:
     def _check_leftover(self) -> None:
         """Check an identity that has no record, because that was lost or an earlier attempt was interrupted."""
         identity = Identity.load(self._settings.identity)
-        if pin(identity.authority_key, identity.root) != self._invitation.root:
+        if (
+            trust_pin(identity.authority_key, identity.root, identity.bundle, identity.revocations)
+            != self._invitation.root
+        ):
             raise ConfigError(
-                f"{self._settings.identity} has another authority or root than the invitation. To get a new identity, "
-                "add --replace"
+                f"{self._settings.identity} has another authority or other trust metadata than the invitation. "
+                "Use its original invitation. To get a new identity, add --replace"
             )
 
     def _anchor(self, directory: Path) -> Anchor:

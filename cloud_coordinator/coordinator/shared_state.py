@@ -19,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.shared.audit.log import AuditEntry
 from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError, TooOldError
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
@@ -88,6 +89,17 @@ class SharedState:
         self.quarantine = FleetQuarantine(store)
         if (revocations := store.document(REVOCATIONS)) is not None:
             self._restore_revocations(revocations)
+        # A restore replaces the database, but leaves this file.
+        self._list_copy = config.state / "revoked.bin"
+        self._adopt_newer_revocations()
+
+    def _adopt_newer_revocations(self) -> None:
+        sources = {self.config.identity: self.identity.revocations}
+        if self._list_copy.exists():
+            sources[self._list_copy] = self._list_copy.read_bytes()
+        for path, message in sources.items():
+            if self.verifier.adopt(message, source=str(path)):
+                self.store.put_document(REVOCATIONS, message)
 
     def _restore_revocations(self, message: bytes) -> None:
         try:
@@ -129,6 +141,7 @@ class SharedState:
         with self.store.transaction():
             self.store.put_document(REVOCATIONS, message)
             self.store.after_commit(partial(self._retain, Broadcast.REVOKED, message))
+            self.store.after_commit(partial(write_atomic, self._list_copy, message))
 
     def write_audit(self, *entries: AuditEntry, anchor: bytes = b"") -> None:
         """Add entries as `AuditLog.append` does, and publish the new anchor, which the broker retains."""

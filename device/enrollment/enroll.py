@@ -40,7 +40,7 @@ from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.device_names import safe_name
 from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
 from fleetfed.shared.trust.identity import FLEET_FILE, KEY_FILE, TLS_DIRECTORY, Identity
-from fleetfed.shared.trust.invitation import Invitation, pin
+from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import (
     TOKEN_SIZE,
@@ -225,7 +225,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     Args:
         directory: the directory in which the request was made.
         data: the answer.
-        invitation: pins the CA and the root of a first answer.
+        invitation: pins the CA, the trust metadata and the revocation list of a first answer.
 
     Raises:
         ConfigError: the directory has no request that waits for an answer.
@@ -241,13 +241,16 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the response does not match the pending request")
     key, _ = _keys(directory)
     certificate = _checked_certificate(answer, sealed.key, key.public)
-    pins = pin(answer.tls_authorities), pin(answer.authority, answer.root)
+    pins = pin(answer.tls_authorities), trust_pin(answer.authority, answer.root, answer.bundle, answer.revocations)
     if invitation is not None and pins != (invitation.ca, invitation.root):
-        raise RemoteProtocolError(RejectReason.WRONG_FLEET, "the response has another CA or root than the invitation")
+        raise RemoteProtocolError(
+            RejectReason.WRONG_FLEET, "the response has another CA, root, policy or revocation list than the invitation"
+        )
     before = None
     spent = answer.spent
     root = answer.root
     bundle = answer.bundle
+    revocations = answer.revocations
     if (directory / FLEET_FILE).exists():
         before = Identity.load(directory)
         if (before.authority_key, before.certificate.id) != (answer.authority, certificate.id):
@@ -258,6 +261,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         spent = before.spent
         root = before.root
         bundle = before.bundle
+        revocations = before.revocations
     else:
         write_atomic(directory / TLS_DIRECTORY / "ca.pem", answer.tls_authorities)
     _check_tls(directory, answer.tls_certificate)
@@ -279,6 +283,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         spent=spent,
         root=root,
         bundle=bundle,
+        revocations=revocations,
     )
     if before is not None and before.issuer_key != identity.issuer_key:
         before.save(directory, next_issuer=identity.issuer_key)

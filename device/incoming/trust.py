@@ -55,6 +55,7 @@ class DeviceTrust:
         steady: Callable[[], int],
     ) -> None:
         self._store = store
+        self._invited_list = identity.revocations
         self._changes: set[TrustChange] = set()
         self.issuer = identity.issuer_key
         self.verifier = identity.verifier()
@@ -78,7 +79,7 @@ class DeviceTrust:
         return not self.issuer or any(each.public_key == self.issuer for each in self.verifier.authorities)
 
     def load_revocations(self) -> None:
-        """Apply the revocations that an earlier process stored."""
+        """Apply the revocations that an earlier process stored, or the identity's if they are newer."""
         try:
             if (receipt := self._store.own_revocation()) is not None:
                 self.receiver.restore_revoked(receipt)
@@ -87,6 +88,8 @@ class DeviceTrust:
         kept = self._store.revocations()
         if kept is not None and not self.verifier.restore_or_wait(kept, now=self.clock(), short=True):
             _log.warning("%s", self.verifier.list_problem or "ignored the revocation list of another authority")
+        if self.verifier.adopt(self._invited_list, short=True):
+            self._store.save_revocations(self._invited_list)
 
     def take_changes(self) -> set[TrustChange]:
         """Return the changes since the last call. Call this after each message, even a rejected one."""

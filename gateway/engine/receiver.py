@@ -24,6 +24,7 @@ from fleetfed.shared.node.reassembler import (
 )
 from fleetfed.shared.node.site import SiteServer
 from fleetfed.shared.node.unknown_fields import UnknownFields
+from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import PendingBroadcasts
@@ -213,15 +214,19 @@ class GatewayReceiver:
         for reassembler in (self._updates, self._proposals, self._reveals):
             reassembler.clear()
 
-    def load_revocations(self, path: Path) -> bytes:
-        """Apply the stored revocation list; return its bytes, empty if there is none or it cannot be read."""
-        if not path.exists():
-            return b""
-        raw = path.read_bytes()
-        if not self._verifier.restore_or_wait(raw, now=self._clock()):
-            _log.warning("%s: %s", path, self._verifier.list_problem or "ignored the list of another authority")
-            return b""
-        return raw
+    def load_revocations(self, path: Path, invited_list: bytes) -> bytes:
+        """Apply the stored revocation list, or the identity's if it is newer. Return the active one; empty for none."""
+        active = b""
+        if path.exists():
+            stored = path.read_bytes()
+            if self._verifier.restore_or_wait(stored, now=self._clock()):
+                active = stored
+            else:
+                _log.warning("%s: %s", path, self._verifier.list_problem or "ignored the list of another authority")
+        if self._verifier.adopt(invited_list):
+            write_atomic(path, invited_list)
+            active = invited_list
+        return active
 
     # --- Below ---------------------------------------------------------------------------------------------------
 
@@ -508,6 +513,9 @@ class GatewayReceiver:
                 with self._unknown.reading(Broadcast.TRUST):
                     if self._on_trust_metadata(payload):
                         self._waiting_broadcasts.prerequisite_arrived()
+                # A restored coordinator that has no list publishes none, so only its timestamp shows the loss.
+                if self._verifier.has_newer_list:
+                    self._held.offer()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
                 self._node(read_presence(payload), live=live)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):

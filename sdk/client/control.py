@@ -136,6 +136,7 @@ class ControlClient:
         self._behind = 0
         self._published_list = b""
         self._verifier = self.identity.verifier()
+        self._verifier.adopt(self.identity.revocations)
         # The coordinator recognizes a repeated request by its random id, so processes need not agree on numbers.
         self._signer = self.identity.signer(sequence=time.time_ns, randomness=os.urandom)
         status = () if self.identity.certificate.role is Role.KEY_PUBLISHER else (Broadcast.STATUS,)

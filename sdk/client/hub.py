@@ -9,14 +9,14 @@ from pathlib import Path
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, revocations_for_devices
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import TIMEOUT, HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
-from fleetfed.shared.trust.invitation import Invitation, pin
+from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 from fleetfed.shared.wire.hub import FindDevices, HubOperation, HubReply, ImportAuthority, InviteDevices
@@ -75,7 +75,13 @@ class Hub:
         owners = owners_of(keyring)
         root = owners.roots[-1]
         wanted = InviteDevices(
-            grant=grant, uses=uses, lifetime=lifetime, spent=spent, root=root, bundle=owners.bundle()
+            grant=grant,
+            uses=uses,
+            lifetime=lifetime,
+            spent=spent,
+            root=root,
+            bundle=owners.bundle(),
+            revocations=revocations_for_devices(keyring),
         )
         self.ask(wanted, keyring.signing_key)
         return Invitation(
@@ -84,7 +90,7 @@ class Hub:
             expires=now + lifetime,
             hub=self.url,
             token=base64.urlsafe_b64encode(secret).decode().rstrip("="),
-            root=pin(keyring.authority_key, root),
+            root=trust_pin(keyring.authority_key, root, wanted.bundle, wanted.revocations),
         )
 
     def admitted(self, keyring: Keyring, names: Sequence[str]) -> tuple[AdmittedDevice, ...]:

@@ -147,6 +147,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     progressed = asyncio.Event()
     rejected = list[RemoteProtocolError]()
     verifier = identity.verifier()
+    verifier.adopt(identity.revocations)
 
     async def on_message(topic: str, payload: bytes, _retained: bool) -> None:
         where = parse(topic)

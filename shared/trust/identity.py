@@ -10,6 +10,7 @@
       tls/slots/*.pem           operators only: a certificate for each process that is connected at the same time
       trust/root.json           the pinned root of the fleet's trust metadata
       trust/bundle.bin          what the owners had signed when the identity was issued
+      trust/revocations.bin     the revocation list at that time, if there was one
       trust/*.key               coordinator only: the keys of timestamp and snapshot
 """
 
@@ -39,6 +40,7 @@ TLS_DIRECTORY: Final = "tls"
 TRUST_DIRECTORY: Final = "trust"
 ROOT_FILE: Final = "root.json"
 BUNDLE_FILE: Final = "bundle.bin"
+REVOCATIONS_FILE: Final = "revocations.bin"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +55,7 @@ class Identity:
         spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
         root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
+        revocations: the signed revocation list at that time, for a device in its short form; empty for none.
         task: the task for which it signs and verifies; empty for the default task. It is not on disk.
     """
 
@@ -64,6 +67,7 @@ class Identity:
     spent: int = 0
     root: bytes = b""
     bundle: bytes = b""
+    revocations: bytes = b""
     task: str = ""
 
     @classmethod
@@ -108,6 +112,7 @@ class Identity:
             spent=spent,
             root=_read_trust(directory / TRUST_DIRECTORY / ROOT_FILE),
             bundle=_read_trust(directory / TRUST_DIRECTORY / BUNDLE_FILE),
+            revocations=_read_optional(directory / TRUST_DIRECTORY / REVOCATIONS_FILE),
         )
 
     def save(self, directory: Path, *, next_issuer: bytes = b"") -> None:
@@ -137,6 +142,8 @@ class Identity:
             write_atomic(directory / TRUST_DIRECTORY / ROOT_FILE, self.root)
         if self.bundle:
             write_atomic(directory / TRUST_DIRECTORY / BUNDLE_FILE, self.bundle)
+        if self.revocations:
+            write_atomic(directory / TRUST_DIRECTORY / REVOCATIONS_FILE, self.revocations)
         write_atomic(directory / FLEET_FILE, toml_text.dumps(table).encode())
 
     def signer(self, *, sequence: Callable[[], int], randomness: Callable[[int], bytes]) -> Signer:
@@ -171,6 +178,15 @@ def issuer_of(certificate: bytes, fleet: dict[str, Any]) -> bytes:
         if upcoming and certificates.issuer(certificate) == key_id(upcoming):
             return upcoming
     return bytes.fromhex(fleet.get("issuer", ""))
+
+
+def _read_optional(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+    except OSError as error:
+        raise unreadable(path, error) from error
 
 
 def _read_trust(path: Path) -> bytes:

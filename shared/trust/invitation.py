@@ -26,8 +26,14 @@ _BLANK: Final = bytes(64)
 
 
 def pin(*parts: bytes) -> bytes:
-    """Return the 16 bytes by which an invitation names a CA certificate, or an authority's key and a root."""
+    """Return the 16 bytes by which an invitation names a file, such as a CA certificate."""
     return hashlib.blake2b(b"".join(parts), digest_size=16, person=b"ff-invitation").digest()
+
+
+def trust_pin(authority_key: bytes, root: bytes, bundle: bytes, revocations: bytes) -> bytes:
+    """Return the 16 bytes by which an invitation names an authority, its trust metadata and its revocation list."""
+    # Each part is hashed separately, so that no bytes can move from one part to the next.
+    return pin(pin(authority_key), pin(root), pin(bundle), pin(revocations))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +65,7 @@ class Invitation:
         expires: Unix milliseconds.
         hub: The URL at which a device enrolls.
         token: The secret of the invitation's key, in URL-safe Base64. After a mark, it is encrypted for one TPM.
-        root: The `pin` of the authority's key and the root of the trust metadata.
+        root: The `trust_pin` of what a device trusts at first, so that the hub cannot give it anything older.
         services: What a machine other than a device runs, in the order of starting.
         signer: With ``services``, the authority's public key.
         signature: Its signature over the whole encoded invitation, with zeros in place of the signature.

@@ -39,14 +39,26 @@ _REQUIRED_FILES: Final = {
     "gateway": _MEMBER,
     "operator": _MEMBER,
 }
+_REVOCATIONS: Final = r"identity/trust/revocations\.bin"
 _OTHER_FILES: Final = {
     "enroller": (
+        _REVOCATIONS,
         r"authority/(bundle-site\.crt|crl-site\.pem|network\.toml)",
         r"authority/(issuers|moves|revocations)\.bin",
         rf"authority/inventory(-{NAME})?\.toml",
     ),
-    "coordinator": (r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key", _MODEL, r"model\.card", _VALIDATION),
-    "operator": (rf"identity/tls/slots/{NAME}\.pem",),
+    "gateway": (_REVOCATIONS,),
+    "coordinator": (
+        _REVOCATIONS,
+        r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key",
+        _MODEL,
+        r"model\.card",
+        _VALIDATION,
+    ),
+    "operator": (
+        _REVOCATIONS,
+        rf"identity/tls/slots/{NAME}\.pem",
+    ),
 }
 
 _HOST: Final = r"[\w.:-]+"

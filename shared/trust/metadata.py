@@ -8,7 +8,8 @@ The steps run in this order, all with the same ``now``:
    have pushed their versions to the maximum (a fast-forward attack).
 3. *Timestamp*: signed, not older than the current one, not expired. The same version again is accepted as unchanged.
 4. *Snapshot*: the bytes that the timestamp names; signed, not expired; no file that was listed is gone or older.
-5. *Targets*: what the snapshot names, byte for byte; signed, not expired.
+5. *Targets*: what the snapshot names, byte for byte; signed, not expired, not below the `TargetsFloor`. TUF leaves
+   that to the last snapshot, which a new member lacks and step 2 discards.
 6. *Files*: length, then hash; then they are parsed.
 
 A failure changes nothing, except that a newer root counts at once, because it may have removed a stolen key. The broker
@@ -17,17 +18,21 @@ is only a mirror. If it withholds metadata, the timestamp expires, which `Verifi
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import MUST_UNDERSTAND_KEY
 from fleetfed.shared.trust import files, tuf
+from fleetfed.shared.trust.checkpoint import TargetsFloor, TrustCheckpoint
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, bad
 from fleetfed.shared.trust.verifier import Authority, Trust
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, TrustBundle
 
 _Part = Metadata[Root] | Metadata[Targets] | Metadata[Snapshot] | Metadata[Timestamp]
@@ -62,6 +67,38 @@ class TrustSet:
         self.bundle = b""
         self.trust: Trust | None = None
         self._current: _Current | None = None
+        self._chain = [_digest_of(self._root)]
+        self._floor = TargetsFloor()
+
+    @classmethod
+    def resume(cls, checkpoints: Sequence[TrustCheckpoint]) -> TrustSet:
+        """Combine checkpoints of one fleet: the latest root, the highest floor, and the first bundle that meets both.
+
+        Raises:
+            RemoteProtocolError: `BAD_METADATA`: a root is corrupt.
+        """
+        by_age = sorted(checkpoints, key=lambda checkpoint: tuf.parse(Root, checkpoint.root).signed.version)
+        resumed = cls(by_age[-1].root)
+        earlier_roots = {root for checkpoint in checkpoints for root in checkpoint.chain}.difference(resumed._chain)
+        resumed._chain[:0] = sorted(earlier_roots)
+        for checkpoint in checkpoints:
+            if resumed._holds(checkpoint.floor) and checkpoint.floor.version > resumed._floor.version:
+                resumed._floor = checkpoint.floor
+        for checkpoint in checkpoints:
+            with suppress(RemoteProtocolError):
+                resumed.load(checkpoint.bundle)
+                break
+        return resumed
+
+    def checkpoint(self) -> TrustCheckpoint:
+        """Return what `resume` needs to continue from here."""
+        return TrustCheckpoint(root=self.root, chain=tuple(self._chain), floor=self._floor, bundle=self.bundle)
+
+    def load_pinned(self, data: bytes) -> None:
+        """Load an identity's bundle as `load` does. The invitation also vouches for the roots before the pinned one."""
+        earlier_roots = decode_stored(data)[0].roots[: self._root.signed.version - 1]
+        self._chain[:0] = [_digest_of(tuf.parse(Root, root)) for root in earlier_roots]
+        self.load(data)
 
     def load(self, data: bytes) -> None:
         """Load a bundle that was stored, or that came with the identity, whether or not it has expired.
@@ -69,7 +106,7 @@ class TrustSet:
         One that this version does not understand is marked as `Trust.too_old`. It still keeps older metadata out.
 
         Raises:
-            RemoteProtocolError: it is not for the trusted root.
+            RemoteProtocolError: it is not for the trusted root, or is below the floor.
         """
         bundle, unknown = decode_stored(data)
         self._follow(bundle.roots)
@@ -106,7 +143,7 @@ class TrustSet:
             raise
         self._current = current
         self.trust = trust
-        self.bundle = data
+        self._keep(data, bundle)
         return True
 
     # --- Root ---------------------------------------------------------------------------------------------------------
@@ -128,6 +165,14 @@ class TrustSet:
                     self._current = None
             self._root = new
             self.root = data
+            self._chain.append(_digest_of(new))
+            if not self._holds(self._floor):
+                # The snapshot lists the same version of the targets.
+                self._current = None
+                self._floor = TargetsFloor()
+
+    def _holds(self, floor: TargetsFloor) -> bool:
+        return floor.holds_under(self._root.signed.roles[Targets.type].keyids)
 
     def _reconsider(self) -> None:
         """Keep only the current metadata that is still valid under a newer root."""
@@ -146,10 +191,19 @@ class TrustSet:
             self._current, self.trust = self._verify(self._timestamp(bundle), bundle, None)
         except RemoteProtocolError:
             # The coordinator has not signed yet, or its keys were rotated since. The owners' metadata is still valid.
-            targets = tuf.parse(Targets, bundle.targets)
-            tuf.verify(targets, self._root.signed, Targets.type)
+            targets = self._signed_targets(bundle.targets)
             self._current, self.trust = None, self._trust(bundle, targets, None)
+        self._keep(data, bundle)
+
+    def _keep(self, data: bytes, bundle: TrustBundle) -> None:
+        """Keep a verified bundle, and raise the floor to its targets."""
         self.bundle = data
+        targets = tuf.parse(Targets, bundle.targets)
+        if targets.signed.version > self._floor.version:
+            result = self._root.signed.get_verification_result(Targets.type, targets.signed_bytes, targets.signatures)
+            self._floor = TargetsFloor(
+                version=targets.signed.version, signers=tuple(sorted(result.signed)), threshold=result.threshold
+            )
 
     # --- Everything else ----------------------------------------------------------------------------------------------
 
@@ -192,10 +246,20 @@ class TrustSet:
         if meta is None:
             raise bad(f"the snapshot does not list {name}")
         tuf.check_file(meta, data, name)
-        targets = tuf.parse(Targets, data)
-        tuf.verify(targets, self._root.signed, Targets.type)
+        targets = self._signed_targets(data)
         _same(name, targets.signed.version, meta.version)
         _check_expiry(targets, Targets.type, now)
+        return targets
+
+    def _signed_targets(self, data: bytes) -> Metadata[Targets]:
+        """Return the targets, if the owners signed them and they are not below the floor."""
+        targets = tuf.parse(Targets, data)
+        tuf.verify(targets, self._root.signed, Targets.type)
+        if targets.signed.version < self._floor.version:
+            raise bad(
+                f"the targets metadata (version {targets.signed.version}) is older than the active version "
+                f"({self._floor.version}). Run `fleetfed keys publish` with the latest copy of the key directory"
+            )
         return targets
 
     def _trust(self, bundle: TrustBundle, targets: Metadata[Targets], current: _Current | None) -> Trust:
@@ -263,6 +327,11 @@ def _first_root(data: bytes) -> Metadata[Root]:
     root = tuf.parse(Root, data)
     tuf.verify(root, root.signed, Root.type)
     return root
+
+
+def _digest_of(root: Metadata[Root]) -> bytes:
+    # Whoever delivers a root can change its spelling and its signatures.
+    return digest(root.signed_bytes)
 
 
 def _check_expiry(part: _Part, name: str, now: int | None) -> None:

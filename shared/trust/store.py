@@ -7,14 +7,14 @@ import importlib
 import logging
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypedDict
+from typing import TYPE_CHECKING, Final, TypedDict
 
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
-from fleetfed.shared.schema import Length
-from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
+from fleetfed.shared.trust.checkpoint import TrustCheckpoint
 from fleetfed.shared.trust.expiry import NOTICE
 from fleetfed.shared.trust.identity import BUNDLE_FILE, ROOT_FILE, TRUST_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import REPAIR
@@ -22,9 +22,8 @@ from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.envelope import KeyId, digest
-from fleetfed.shared.wire.fields import Bytes32
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
+from fleetfed.shared.wire.envelope import KeyId
+from fleetfed.shared.wire.trust import MAX_BUNDLE
 
 if TYPE_CHECKING:
     from fleetfed.shared.trust.metadata import TrustSet
@@ -33,20 +32,6 @@ _log = logging.getLogger(__name__)
 
 WARN_BEFORE: Final = {"root": NOTICE, "targets": NOTICE, "snapshot": DAY, "timestamp": 0}
 """Time before a role's expiry at which warnings begin, in milliseconds; the coordinator renews the last two itself."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _SavedTrust:
-    """The state file.
-
-    Attributes:
-        pinned: digest of the root in the identity directory; with one of another chain this file is void.
-        root, bundle: as in `TrustSet`.
-    """
-
-    pinned: Bytes32
-    root: Annotated[bytes, Length(1, MAX_ROOT)]
-    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
 
 
 class TrustFacts(TypedDict):
@@ -65,8 +50,11 @@ class TrustStore:
 
     Args:
         path: the state file; made when there is something to keep. ``path.copy`` replaces it if it is corrupt.
-        identity: names the pinned root, and a bundle to begin with.
+        identity: has the pinned root and a bundle. Nothing older than these or the state file is accepted.
         verifier: receives the verified metadata.
+
+    Attributes:
+        stored: the bundle that the state file had at the start, even if the identity's is newer; empty for none.
 
     Raises:
         ConfigError: the identity's root is corrupt.
@@ -75,9 +63,11 @@ class TrustStore:
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
         self._path = path
-        self._pinned = digest(identity.root)
         self._verifier = verifier
-        self._set = _open_or_restore(path, identity, self._pinned)
+        invited = _invited(identity.root, identity.bundle)
+        saved = [checkpoint for checkpoint in _read_and_repair(path) if checkpoint.is_same_fleet(invited)]
+        self.stored = saved[0].bundle if saved else b""
+        self._set = _trust_set().resume([*saved, invited])
         self._copied: tuple[bytes, int] | None = None
         self._install()
 
@@ -113,11 +103,10 @@ class TrustStore:
             news = trust.update(data, now=now + self._verifier.expiry_lead())
         except RemoteProtocolError:
             if trust.root != root:
-                # The new root may have replaced the keys of the last bundle, which would then look corrupt.
-                self._save(trust.bundle if _is_valid(trust.bundle, trust.root) else b"")
+                self._save()
             raise
         if news:
-            self._save(trust.bundle)
+            self._save()
         return news
 
     @property
@@ -138,14 +127,15 @@ class TrustStore:
             "warnings": warnings(trust, now),
         }
 
-    def _save(self, bundle: bytes) -> None:
-        kept = _SavedTrust(pinned=self._pinned, root=self._set.root, bundle=bundle)
+    def _save(self) -> None:
+        checkpoint = self._set.checkpoint()
+        content = add_checksum(codec.encode(checkpoint))
         # The copy is written first, so it never has older keys. A new timestamp alone is not worth the flash writes.
-        keys_and_policy = kept.root, self.trust.versions.get("targets", 0) if self.trust else 0
+        keys_and_policy = checkpoint.root, checkpoint.floor.version
         if keys_and_policy != self._copied:
-            write_atomic(_copy_of(self._path), codec.encode(kept))
+            write_atomic(_copy_of(self._path), content)
             self._copied = keys_and_policy
-        write_atomic(self._path, codec.encode(kept))
+        write_atomic(self._path, content)
         self._install()
 
     def _install(self) -> None:
@@ -184,9 +174,6 @@ def peek_policy(path: Path, identity: Path) -> Policy | None:
 
     This opens no key and writes nothing. The result is only for messages to people, because it may have expired.
     """
-    import_tuf()
-    from fleetfed.shared.trust.metadata import TrustSet
-
     sources = []
     with contextlib.suppress(OSError):
         directory = identity / TRUST_DIRECTORY
@@ -197,61 +184,63 @@ def peek_policy(path: Path, identity: Path) -> Policy | None:
     policies = []
     for root, bundle in sources:
         with contextlib.suppress(RemoteProtocolError):
-            metadata = TrustSet(root)
+            metadata = _trust_set()(root)
             metadata.load(bundle)
             if metadata.trust is not None:
                 policies.append(metadata.trust.policy)
     return max(policies, key=lambda each: each.version, default=None)
 
 
-def _open_or_restore(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
-    """Open the state file. If it is corrupt, restore it from its copy, so that nobody has to visit the machine."""
+def read_intact(path: Path) -> bytes | None:
+    """Return the bytes of a state file, or of its copy if the file is corrupt; None if neither is intact."""
+    for source in (path, _copy_of(path)):
+        with contextlib.suppress(FileNotFoundError):
+            content = source.read_bytes()
+            if strip_checksum(content) is not None:
+                return content
+    return None
+
+
+def _invited(root: bytes, bundle: bytes) -> TrustCheckpoint:
+    """Verify the trust metadata of an identity directory."""
     try:
-        return _open(path, identity, pinned)
-    except UnreadableStateError as error:
-        copy = _copy_of(path)
-        if error.unknown or isinstance(error.__cause__, OSError) or not copy.exists():
-            raise
-        try:
-            trust = _open(copy, identity, pinned)
-        except UnreadableStateError:
-            raise error from None
-    _log.warning("%s is corrupt, and is restored from its copy", path)
-    write_atomic(path, copy.read_bytes())
-    return trust
-
-
-def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
-    import_tuf()
-    from fleetfed.shared.trust.metadata import TrustSet
-
-    try:
-        fallback = TrustSet(identity.root)
+        metadata = _trust_set()(root)
     except RemoteProtocolError as error:
         raise ConfigError(
-            f"the identity directory's {TRUST_DIRECTORY}/root.json is invalid: {error}; {REPAIR}"
+            f"the identity directory's {TRUST_DIRECTORY}/{ROOT_FILE} is invalid: {error}; {REPAIR}"
         ) from error
-    kept = _read(path)
-    if kept is not None and _same_fleet(kept, identity, pinned):
+    if bundle:
         try:
-            trust = fallback = TrustSet(kept.root)
-            if kept.bundle and not _has_other_format(kept.bundle):
-                trust.load(kept.bundle)
-        except RemoteProtocolError as error:
-            raise _unreadable(path, error) from error
-        # An identity that was issued again may bring a newer root. The rest of its bundle is not current.
-        with contextlib.suppress(RemoteProtocolError):
-            trust.update(identity.bundle, now=0)
-        if trust.trust is not None:
-            return trust
-    if identity.bundle:
-        try:
-            fallback.load(identity.bundle)
+            metadata.load_pinned(bundle)
         except RemoteProtocolError as error:
             _log.warning(
                 "ignoring the identity directory's trust metadata; the coordinator will send a newer version: %s", error
             )
-    return fallback
+    return metadata.checkpoint()
+
+
+def _read_and_repair(path: Path) -> list[TrustCheckpoint]:
+    """Return the state file and its copy, as far as they exist. A restored backup can be older than the copy."""
+    try:
+        intact = read_intact(path)
+        needs_repair = not path.exists() or path.read_bytes() != intact
+    except PermissionError as error:
+        raise _unreadable(Path(error.filename or path), error) from error
+    if intact is not None and needs_repair:
+        _log.warning("%s is corrupt or missing, and is restored from its copy", path)
+        write_atomic(path, intact)
+    checkpoints = [_read(path)]
+    # The next save replaces an unreadable copy.
+    with contextlib.suppress(UnreadableStateError):
+        checkpoints.append(_read(_copy_of(path)))
+    return [checkpoint for checkpoint in checkpoints if checkpoint is not None]
+
+
+def _trust_set() -> type[TrustSet]:
+    import_tuf()
+    from fleetfed.shared.trust.metadata import TrustSet
+
+    return TrustSet
 
 
 _importing = threading.Lock()
@@ -277,21 +266,6 @@ def import_tuf() -> None:
                 del sys.modules[name]
 
 
-def _same_fleet(kept: _SavedTrust, identity: Identity, pinned: bytes) -> bool:
-    """Return whether what was kept and what the identity pins are of one chain of roots."""
-    return kept.pinned == pinned or identity.root in _roots(kept.bundle) or kept.root in _roots(identity.bundle)
-
-
-def _is_valid(bundle: bytes, root: bytes) -> bool:
-    from fleetfed.shared.trust.metadata import TrustSet
-
-    try:
-        TrustSet(root).load(bundle)
-    except RemoteProtocolError:
-        return False
-    return True
-
-
 def _has_other_format(bundle: bytes) -> bool:
     try:
         codec.check_format(bundle, what="the trust metadata", expected=FORMAT, limit=MAX_BUNDLE)
@@ -300,22 +274,17 @@ def _has_other_format(bundle: bytes) -> bool:
     return False
 
 
-def _roots(bundle: bytes) -> tuple[bytes, ...]:
-    from fleetfed.shared.trust.metadata import decode_stored
-
+def _read(path: Path) -> TrustCheckpoint | None:
     try:
-        return decode_stored(bundle)[0].roots
-    except RemoteProtocolError:
-        return ()
-
-
-def _read(path: Path) -> _SavedTrust | None:
-    try:
-        return codec.decode(_SavedTrust, path.read_bytes(), limit=MAX_BUNDLE + MAX_ROOT + 1024)
+        content = strip_checksum(path.read_bytes())
+        if content is None:
+            raise RemoteProtocolError(RejectReason.MALFORMED, "its checksum does not match")
+        checkpoint = codec.decode(TrustCheckpoint, content, limit=len(content))
     except FileNotFoundError:
         return None
     except (PermissionError, RemoteProtocolError) as error:
         raise _unreadable(path, error) from error
+    return replace(checkpoint, bundle=b"") if _has_other_format(checkpoint.bundle) else checkpoint
 
 
 def _unreadable(path: Path, cause: Exception) -> UnreadableStateError:

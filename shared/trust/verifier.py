@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -38,6 +39,8 @@ from fleetfed.shared.wire.envelope import (
     signed_bytes,
 )
 from fleetfed.shared.wire.messages import Manifest, Plan, Revocations
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -193,6 +196,11 @@ class Verifier:
         return self._trust is not None and self.list_version < self._trust.revocations
 
     @property
+    def has_newer_list(self) -> bool:
+        """Whether the timestamp names an older revocation list than the current one."""
+        return self._trust is not None and self.list_version > self._trust.revocations
+
+    @property
     def authorities(self) -> frozenset[Authority]:
         """The keys whose certificates count."""
         return frozenset(self._authorities.values())
@@ -318,6 +326,32 @@ class Verifier:
                 self._unread = _UnreadList(self._signed_version(data, now), reason, too_old)
             return False
         return True
+
+    def adopt(self, data: bytes, *, source: str = "the identity directory", short: bool = False) -> bool:
+        """Apply a second local copy of the revocation list, if it is newer than the one that `restore` has loaded.
+
+        Args:
+            data: the message, as signed; empty for none.
+            source: its location, for the warning that it cannot be read.
+            short: as for `open_revocations`.
+
+        Returns:
+            Whether it is now the active list. The caller then stores it.
+        """
+        if not data:
+            return False
+        try:
+            revocations = self.open_revocations(data, now=parse_header(data).fields.issued_at, short=short)
+        except RemoteProtocolError as error:
+            _log.warning("ignored the revocation list in %s: %s", source, error)
+            return False
+        if revocations.version <= self.stored_list_version:
+            return False
+        if self._unread is not None and not self._unread.version:
+            # The stored list has lost its version, so it may be the newer one.
+            self._unread = replace(self._unread, version=revocations.version)
+            return False
+        return self.revoke(revocations)
 
     def _signed_version(self, data: bytes, now: int) -> int:
         with suppress(RemoteProtocolError):

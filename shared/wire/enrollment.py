@@ -14,12 +14,12 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE, SIGNATURE_SIZE
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Millis
-from fleetfed.shared.wire.limits import KIB, MAX_ID
+from fleetfed.shared.wire.limits import KIB, MAX_ID, MAX_PLAN
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
 MAX_REQUEST: Final = 4 * KIB
 """Largest request in bytes; checked before anything is read."""
-MAX_ANSWER: Final = 256 * KIB
+MAX_ANSWER: Final = 256 * KIB + MAX_PLAN
 TOKEN_SIZE: Final = 16
 MAX_NAME: Final = 64
 """Characters of a device's name."""
@@ -80,6 +80,7 @@ class EnrollAnswer:
         tls_authorities: authorities (PEM) that certify the broker and this service.
         spent: participations that the device's privacy ledger begins with; a device ignores it in a renewal.
         root, bundle: the fleet's trust metadata, for the device to pin; empty in a renewal.
+        revocations: the short revocation list that the device starts with; empty for none, and in a renewal.
         broker_host, broker_port: the broker of the device's site. An empty host is the hub, and port 0 is unknown.
     """
 
@@ -92,5 +93,6 @@ class EnrollAnswer:
     spent: Annotated[int, Range(0, SPENT_ALL)] = 0
     root: Annotated[bytes, Length(0, MAX_ROOT)]
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE)]
+    revocations: Annotated[bytes, Length(0, MAX_PLAN)] = b""
     broker_host: Annotated[str, Length(0, 253)] = ""
     broker_port: Annotated[int, Range(0, 65535)] = 0

@@ -15,7 +15,7 @@ from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.enrollment import SPENT_ALL
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 from fleetfed.shared.wire.fields import Bytes32, Id
-from fleetfed.shared.wire.limits import MAX_REVOKED, MIB
+from fleetfed.shared.wire.limits import MAX_PLAN, MAX_REVOKED, MIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
 MAX_COMMAND: Final = 32 * MIB
@@ -32,6 +32,7 @@ class InviteDevices:
     Attributes:
         uses, lifetime, spent: As for `Enroller.add_token`.
         root, bundle: The owners' trust metadata, which the invitation pins.
+        revocations: The short revocation list, which it also pins; empty for none.
     """
 
     op: Literal["invite"] = "invite"
@@ -41,6 +42,7 @@ class InviteDevices:
     spent: Annotated[int, Range(0, SPENT_ALL)] | None = None
     root: Annotated[bytes, Length(1, MAX_ROOT)]
     bundle: Annotated[bytes, Length(1, MAX_BUNDLE)]
+    revocations: Annotated[bytes, Length(0, MAX_PLAN)] = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,12 +21,13 @@ from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
-from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.files import add_checksum, write_atomic
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.metadata import TrustSet
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
-from fleetfed.shared.wire.envelope import digest, open_body
+from fleetfed.shared.wire.envelope import open_body
 from fleetfed.shared.wire.messages import MemberState, Presence, Proposal, Reveal
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
@@ -164,12 +165,12 @@ async def test_gateway_is_too_old_while_its_trust_file_has_an_unknown_field(worl
     identity = fleet.identity("g-north", Role.GATEWAY, "north")
     identity.save(config.parent / "identity")
     path.parent.mkdir()
-    intact = codec.encode({"pinned": digest(identity.root), "root": identity.root})
-    path.write_bytes(with_limit(intact))
+    intact = codec.encode(TrustSet(identity.root).checkpoint())
+    path.write_bytes(add_checksum(with_limit(intact)))
     async with running(config) as process:
         heard = await everybody.hears(UP.up(MemberKind.GATEWAY, "g-north", Verb.STATE))
         presence = codec.decode(Presence, heard[0], limit=len(heard[0]))
-        assert (presence.state, presence.too_old) == (MemberState.NOT_READY, "_SavedTrust.limit")
-        write_atomic(path, intact)
+        assert (presence.state, presence.too_old) == (MemberState.NOT_READY, "TrustCheckpoint.limit")
+        write_atomic(path, add_checksum(intact))
         await everybody.hears(NORTH.broadcast(Broadcast.NODE))
         assert process.returncode is None

@@ -88,7 +88,7 @@ def _operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: i
 
 
 def _invite(enroller: Enroller, wanted: hub.InviteDevices, now: int) -> hub.HubReply:
-    trust = wanted.root, wanted.bundle
+    trust = wanted.root, wanted.bundle, wanted.revocations
     token = enroller.add_token(
         wanted.grant, lifetime=wanted.lifetime, uses=wanted.uses, spent=wanted.spent, trust=trust, now=now
     )

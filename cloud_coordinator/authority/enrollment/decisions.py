@@ -76,7 +76,7 @@ class DecisionFiles:
 
     def _load(self) -> Decisions:
         verifier = self._identity.verifier()
-        signed_at = 0
+        signed = b""
         path = self._directory / REVOCATIONS
         if path.exists():
             signed = path.read_bytes()
@@ -86,7 +86,9 @@ class DecisionFiles:
                 raise ConfigError(f"cannot read the revocation list {path}: {error.detail}") from error
             except RemoteProtocolError as error:
                 raise ConfigError(f"{path}: {error}; run `fleetfed keys publish`") from error
-            signed_at = max(1, parse_header(signed).fields.issued_at)
+        if verifier.adopt(self._identity.revocations):
+            signed = self._identity.revocations
+        signed_at = max(1, parse_header(signed).fields.issued_at) if signed else 0
         path = self._directory / ISSUERS
         data = path.read_bytes() if path.exists() else b""
         keys = [data[start : start + 32] for start in range(0, len(data), 32)]

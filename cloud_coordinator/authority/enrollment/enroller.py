@@ -128,7 +128,7 @@ class Enroller:
         grant: Grant,
         *,
         lifetime: int,
-        trust: tuple[bytes, bytes],
+        trust: tuple[bytes, bytes, bytes],
         now: int,
         uses: int = 1,
         spent: int | None = None,
@@ -138,7 +138,7 @@ class Enroller:
         Args:
             grant: what the authority signed.
             lifetime: milliseconds until the token expires.
-            trust: the root and the bundle that the device receives.
+            trust: the root, the bundle and the revocation list that the device receives.
             now: unix milliseconds.
             uses: how many devices may enroll with it.
             spent: participations that the device's ledger begins with; None for all of them if the hardware is known.
@@ -157,8 +157,8 @@ class Enroller:
             self._store.add(token)
             # This outlives the token, for `_adopt`.
             self._store.put_fact(f"invitation {grant.number}", b"")
-            self._store.put_fact(f"root {token.trust}", trust[0])
-            self._store.put_fact(f"bundle {token.trust}", trust[1])
+            for name, content in zip(("root", "bundle", "revocations"), trust, strict=True):
+                self._store.put_fact(f"{name} {token.trust}", content)
             self._record(
                 "authority", "token.create", now, token=token.label, owner=token.owner, site=token.site, uses=uses
             )
@@ -386,6 +386,7 @@ class Enroller:
                 spent=device.spent_rounds,
                 root=self._store.fact(f"root {trust}") or b"",
                 bundle=self._store.fact(f"bundle {trust}") or b"",
+                revocations=self._store.fact(f"revocations {trust}") or b"",
                 # A device reaches the hub's own broker by the name that it knows the hub by.
                 broker_host="" if broker is None or (broker.id and served_by == CLOUD_SITE) else broker.host,
                 broker_port=broker.port if broker else 0,

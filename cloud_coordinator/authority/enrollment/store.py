@@ -55,7 +55,7 @@ class Token:
         number, key, owner, site, device, signature: as in its `Grant`.
         spent_rounds: participations that the ledger begins with; None if the known hardware decides.
         created, expires, revoked: unix milliseconds; 0 for never.
-        trust: name of the facts with the root and the bundle that the invitation pins.
+        trust: name of the facts with the root, the bundle and the revocation list that the invitation pins.
         uses, used: how many devices may use it, and how many have.
     """
 
@@ -257,7 +257,7 @@ class EnrollmentStore:
         """Delete tokens that expired before ``before``, and the trust metadata that only they needed."""
         self._db.execute("DELETE FROM token WHERE expires < ?", (before,))
         self._db.execute(
-            "DELETE FROM fact WHERE (name LIKE 'root %' OR name LIKE 'bundle %') "
+            "DELETE FROM fact WHERE (name LIKE 'root %' OR name LIKE 'bundle %' OR name LIKE 'revocations %') "
             "AND substr(name, instr(name, ' ') + 1) NOT IN (SELECT trust FROM token)"
         )
 

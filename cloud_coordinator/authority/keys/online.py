@@ -54,7 +54,8 @@ class OnlineTrust:
         self._revocations = revocations
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
-        self._parts, self._unknown = decode_stored(self.store.kept or identity.bundle)
+        # The next timestamp must continue the stored one, also if the identity brings newer targets.
+        self._parts, self._unknown = decode_stored(store.bundle or store.stored or identity.bundle)
         self.due = 0
         """When `renew` must be called, in unix milliseconds."""
 
@@ -94,16 +95,10 @@ class OnlineTrust:
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: the metadata is invalid, with the reason; nothing has changed.
+            RemoteProtocolError: the metadata is invalid, or older than the active one. Only the root may have changed.
             ConfigError: the identity directory lacks keys that its root lists.
         """
-        old = self._parts
-        new = owners_part(_decode(data), known_roots=old.roots)
-        if _version(new.targets) < _version(old.targets):
-            raise tuf.bad(
-                f"the targets metadata (version {_version(new.targets)}) is older than the active version "
-                f"({_version(old.targets)})"
-            )
+        new = owners_part(_decode(data), known_roots=self._parts.roots)
         if unknown := parse_files(new.files)[2]:
             raise tuf.bad(f"the coordinator is too old to understand {unknown}. Upgrade it first")
         return self._sign(new, now, fresh=True)

@@ -11,10 +11,11 @@ from fleetfed.cloud_coordinator.authority.keys.owners import MissingSignatures, 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
-from fleetfed.shared.trust.identity import BUNDLE_FILE, KEY_FILE, ROOT_FILE, TRUST_DIRECTORY
+from fleetfed.shared.trust.identity import BUNDLE_FILE, KEY_FILE, REVOCATIONS_FILE, ROOT_FILE, TRUST_DIRECTORY
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Snapshot, Timestamp
+from fleetfed.shared.wire.revocations import short_list
 
 OFFLINE_AUTHORITY = "authority"
 
@@ -104,9 +105,22 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: in
     return missing
 
 
+def revocations_for_devices(keyring: Keyring) -> bytes:
+    """Return the short form of the signed revocation list; empty if nothing was ever revoked.
+
+    Raises:
+        StorageError: the list is corrupt.
+    """
+    if not keyring.verifier().has_list:
+        return b""
+    return short_list(keyring.revocations() or b"")
+
+
 def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[IssuedIdentity]) -> None:
-    """Write root and bundle into identity directories, and the online keys into those of coordinators."""
+    """Write root, bundle and revocation list into identity directories. Coordinators also get the online keys."""
     bundle = owners.bundle()
+    full_list = keyring.revocations()
+    device_list = revocations_for_devices(keyring)
     for member in members:
         directory = keyring.identity_directory(member.id)
         if member.role.certified is None or not directory.exists() or member.revoked:
@@ -114,6 +128,8 @@ def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[Iss
         trust = directory / TRUST_DIRECTORY
         write_atomic(trust / ROOT_FILE, owners.roots[-1])
         write_atomic(trust / BUNDLE_FILE, bundle)
+        if full_list:
+            write_atomic(trust / REVOCATIONS_FILE, device_list if member.role is MemberRole.DEVICE else full_list)
         # An invited coordinator has taken its private keys out of this directory.
         if member.role is MemberRole.COORDINATOR and (directory / KEY_FILE).exists():
             wanted = {key for role in (Snapshot.type, Timestamp.type) for key in tuf.keys_of(owners.root.signed, role)}

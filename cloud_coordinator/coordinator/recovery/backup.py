@@ -48,6 +48,7 @@ from fleetfed.shared.system.files import DISK, lock_directory, write_atomic
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.store import read_intact
 from fleetfed.shared.version import FORMAT, VERSION, other_format
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
@@ -204,8 +205,10 @@ def _earlier_logs(directory: Path) -> list[Path]:
 
 
 def _local_files(state: Path) -> dict[str, bytes]:
-    found = signed_part(state / LOG) | {path: path.read_bytes() for path in (*state.glob(TRUST), *_earlier_logs(state))}
-    return {path.name: content for path, content in found.items()}
+    files = signed_part(state / LOG) | {path: path.read_bytes() for path in _earlier_logs(state)}
+    if trust := read_intact(state / TRUST):
+        files[state / TRUST] = trust
+    return {path.name: content for path, content in files.items()}
 
 
 def _make_restorable(store: CoordinatorStore, now: int) -> int:

@@ -60,7 +60,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     hub.run(f"join {used} --dir first")
     hub.run(f"revoke {revoked['label']}")
     secret, grant = admissions.invite(Keyring.load(Path("keys")), now=unix_ms())
-    hub.enroller.add_token(grant, lifetime=1, trust=(b"", b""), now=unix_ms() - DAY)
+    hub.enroller.add_token(grant, lifetime=1, trust=(b"", b"", b""), now=unix_ms() - DAY)
     server = parse_invitation(Path("hub.invitation").read_text())
     authority = Keyring.load(Path("keys")).signing_key
     for text, words in {
@@ -72,7 +72,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
         "hub": "neither a file nor an invitation",
         "missing.invitation": "neither a file nor an invitation",
         replace(good, ca=bytes(16)).to_text(): "belongs to another fleet",
-        replace(good, root=bytes(16)).to_text(): "another CA or root",
+        replace(good, root=bytes(16)).to_text(): "another CA, root",
         replace(server, expires=unix_ms() - 1).signed(authority).to_text(): "the invitation expired",
     }.items():
         assert words in hub.fails(f"join {text} --dir new/machine")

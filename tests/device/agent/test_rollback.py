@@ -19,10 +19,10 @@ from fleetfed.shared.errors import UnreadableStateError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.system.mirrored_file import MirroredFile
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.metadata import TrustSet
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import Broadcast
@@ -96,10 +96,8 @@ def make_unknown(path: Path) -> None:
     if path.name == "record":
         record = MirroredFile(path)
         record.write(with_limit(record.read() or b""))
-    elif path.name == "ledger":
-        path.write_bytes(add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
     else:
-        path.write_bytes(with_limit(path.read_bytes()))
+        path.write_bytes(add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
 
 
 @pytest.mark.parametrize("name", ["record", "ledger"])
@@ -120,9 +118,9 @@ def test_device_says_why_it_cannot_read_its_state_and_returns_once_it_can(site: 
     store = DeviceStore(state)
     store.debit("fleet", PrivacySpending(participations=1))
     store.close()
-    (state / "trust.bin").write_bytes(codec.encode({"pinned": digest(site.device.root), "root": site.device.root}))
+    (state / "trust.bin").write_bytes(add_checksum(codec.encode(TrustSet(site.device.root).checkpoint())))
     intact = {path: path.read_bytes() for path in state.iterdir() if path.is_file()}
-    fields = {"ledger": "_LedgerFile.limit", "record": "_Record.limit", "trust.bin": "_SavedTrust.limit"}
+    fields = {"ledger": "_LedgerFile.limit", "record": "_Record.limit", "trust.bin": "TrustCheckpoint.limit"}
     for name in fields:
         make_unknown(state / name)
     site.publish_model()

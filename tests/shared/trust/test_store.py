@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import importlib
+import json
 import subprocess
 import sys
 from dataclasses import replace
@@ -17,16 +18,16 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
+from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.trust.store import TrustStore, _read, _SavedTrust, import_tuf, warnings
+from fleetfed.shared.trust.store import TrustStore, _read, import_tuf, warnings
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, Revocations, RoundEnd
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
 
 
 def member(owners: Owners, name: str, role: Role = Role.DEVICE, *, bundle: bytes = b"") -> Identity:
@@ -228,7 +229,7 @@ def test_stored_bundle_with_an_unknown_field_is_too_old_and_keeps_older_metadata
     opened(path, identity)[0].take(owners.bundle(), now=NOW)
     saved = _read(path)
     assert saved is not None
-    path.write_bytes(codec.encode(replace(saved, bundle=with_limit(saved.bundle))))
+    path.write_bytes(add_checksum(codec.encode(replace(saved, bundle=with_limit(saved.bundle)))))
     store, verifier = opened(path, identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
         store.take(old, now=NOW)
@@ -241,8 +242,8 @@ def test_stored_bundle_with_an_unknown_field_is_too_old_and_keeps_older_metadata
 def test_state_file_with_an_unknown_field_is_an_error_and_stays(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
-    path.write_bytes(newer := with_limit(path.read_bytes()))
-    with pytest.raises(UnreadableStateError, match=r"too old to understand _SavedTrust\.limit"):
+    path.write_bytes(newer := add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
+    with pytest.raises(UnreadableStateError, match=r"too old to understand TrustCheckpoint\.limit"):
         opened(path, member(owners, "d-1"))
     assert path.read_bytes() == newer
 
@@ -263,7 +264,7 @@ def test_corrupt_state_file_is_restored_from_its_copy_with_the_latest_keys(tmp_p
         store.take(old, now=NOW)
 
 
-def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_the_bundle(tmp_path: Path) -> None:
+def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
     owners.timestamp_key = key("replacement")
@@ -272,21 +273,25 @@ def test_corrupt_stored_bundle_is_an_error_but_one_of_another_format_only_loses_
     saved = _read(path)
     assert saved is not None
     for each in (path, path.with_name("t.copy")):
-        each.write_bytes(codec.encode(replace(saved, bundle=b"rubbish")))
-    with pytest.raises(UnreadableStateError, match=r"is corrupt \(malformed") as caught:
-        opened(path, identity)
-    assert caught.value.paths == (path,)
-    path.write_bytes(codec.encode(replace(saved, bundle=codec.encode({"format": 1}))))
+        each.write_bytes(add_checksum(codec.encode(replace(saved, bundle=owners.bundle(format=1)))))
     store, _ = opened(path, identity)
+    assert store.kept == b""
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
         store.take(old, now=NOW)
     assert store.take(owners.bundle(), now=NOW)
 
 
-def test_state_file_of_maximum_size_is_loaded(tmp_path: Path) -> None:
-    largest = _SavedTrust(pinned=bytes(32), root=bytes(MAX_ROOT), bundle=bytes(MAX_BUNDLE))
-    (tmp_path / "t").write_bytes(codec.encode(largest))
-    assert _read(tmp_path / "t") == largest
+def test_state_file_with_any_flipped_bit_is_restored_from_its_copy(tmp_path: Path) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    identity = member(owners, "d-1")
+    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    intact = path.read_bytes()
+    for position in range(0, len(intact), 251):
+        damaged = bytearray(intact)
+        damaged[position] ^= 1
+        path.write_bytes(damaged)
+        assert opened(path, identity)[0].bundle == owners.bundle()
+        assert path.read_bytes() == intact
 
 
 def test_identity_from_another_fleet_invalidates_the_stored_trust(tmp_path: Path) -> None:
@@ -410,10 +415,12 @@ def test_bundle_without_timestamp_is_stored_but_not_forwarded(tmp_path: Path) ->
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
 def test_an_identity_with_another_root_of_the_chain_keeps_the_state(tmp_path: Path, first: int, second: int) -> None:
     owners = Owners()
+    identities = [invited(owners)]
     owners.root_()
-    store, _ = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[first]))
+    identities.append(invited(owners))
+    store, _ = opened(tmp_path / "t", identities[first])
     store.take(owners.bundle(), now=NOW)
-    again, _ = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[second]))
+    again, _ = opened(tmp_path / "t", identities[second])
     assert again.trust == store.trust
 
 
@@ -506,3 +513,90 @@ def test_copy_with_only_a_root_is_replaced_by_the_first_bundle(tmp_path: Path) -
         store.take(owners.bundle(timestamp=b""), now=NOW)
     store.take(owners.bundle(), now=NOW)
     assert (tmp_path / "t.copy").read_bytes() == (tmp_path / "t").read_bytes()
+
+
+def at_version(owners: Owners, version: int) -> Owners:
+    """Let the online keys name this version of the targets and the policy as current."""
+    owners.versions["targets"] = version
+    owners.policy = replace(UNRESTRICTED, version=min(version, 100))
+    owners.next()
+    return owners
+
+
+def invited(owners: Owners) -> Identity:
+    return replace(member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")), root=owners.roots[-1])
+
+
+def assert_first_policy_stays_out(path: Path, identity: Identity, owners: Owners) -> None:
+    for _restart in range(2):
+        store, verifier = opened(path, identity)
+        with pytest.raises(RemoteProtocolError, match="is older than the active version"):
+            store.take(at_version(owners, 1).bundle(), now=NOW)
+        assert verifier.policy.version != 1
+
+
+def test_new_member_rejects_a_policy_that_is_older_than_its_invitation(tmp_path: Path) -> None:
+    owners = at_version(Owners(), 2)
+    assert_first_policy_stays_out(tmp_path / "t", invited(owners), owners)
+
+
+def test_member_that_joins_again_leaves_its_stored_policy_for_the_invitations(tmp_path: Path) -> None:
+    owners = Owners()
+    opened(tmp_path / "t", invited(owners))[0].take(owners.bundle(), now=NOW)
+    assert_first_policy_stays_out(tmp_path / "t", invited(at_version(owners, 2)), owners)
+
+
+@pytest.mark.parametrize("role", ["timestamp", "snapshot"])
+def test_rotation_of_an_online_key_lets_no_old_policy_in(tmp_path: Path, role: str) -> None:
+    owners = Owners()
+    identity = invited(owners)
+    opened(tmp_path / "t", identity)[0].take(at_version(owners, 2).bundle(), now=NOW)
+    setattr(owners, f"{role}_key", key("replacement"))
+    owners.root_()
+    assert_first_policy_stays_out(tmp_path / "t", identity, owners)
+
+
+def test_rotation_of_one_targets_key_lets_in_no_old_policy_with_more_signatures(tmp_path: Path) -> None:
+    owners = Owners()
+    identity = invited(owners)
+    barely_signed = at_version(owners, 2).bundle(signers={"targets": owners.targets_keys[:2]})
+    opened(tmp_path / "t", identity)[0].take(barely_signed, now=NOW)
+    owners.targets_keys[0] = key("replacement")
+    owners.root_()
+    assert_first_policy_stays_out(tmp_path / "t", identity, owners)
+
+
+def test_replacing_stolen_targets_keys_one_by_one_resets_their_inflated_version(tmp_path: Path) -> None:
+    owners = Owners()
+    identity = invited(owners)
+    store, _ = opened(tmp_path / "t", identity)
+    store.take(at_version(owners, 2**62).bundle(signers={"targets": owners.targets_keys[:2]}), now=NOW)
+    for index in range(2):
+        owners.targets_keys[index] = key(f"replacement-{index}")
+        owners.root_()
+    assert store.take(at_version(owners, 2).bundle(), now=NOW)
+    assert opened(tmp_path / "t", identity)[1].policy.version == 2
+
+
+def test_respelled_roots_do_not_void_the_state_when_the_identity_is_replaced(tmp_path: Path) -> None:
+    owners = Owners()
+    store, _ = opened(tmp_path / "t", invited(owners))
+    owners.root_()
+    later_identity = invited(owners)
+    respelled = tuple(json.dumps(json.loads(root), indent=3).encode() for root in owners.roots)
+    store.take(at_version(owners, 2).bundle(roots=respelled), now=NOW)
+    assert_first_policy_stays_out(tmp_path / "t", later_identity, owners)
+
+
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "from a backup"])
+def test_copy_keeps_an_old_policy_out_if_the_state_file_is_behind(tmp_path: Path, is_lost: bool) -> None:
+    owners, path = Owners(), tmp_path / "t"
+    identity = invited(owners)
+    store, _ = opened(path, identity)
+    store.take(owners.bundle(), now=NOW)
+    backup = path.read_bytes()
+    store.take(at_version(owners, 2).bundle(), now=NOW)
+    path.write_bytes(backup)
+    if is_lost:
+        path.unlink()
+    assert_first_policy_stays_out(path, identity, owners)

@@ -59,3 +59,20 @@ def test_stored_header_without_its_body_is_unread_by_default() -> None:
     verifier = FLEET.verifier()
     assert not verifier.restore_or_wait(parse_header(LIST).encode(), now=FLEET.time())
     assert verifier.lacks_list
+
+
+def test_list_of_the_identity_replaces_no_list_of_unknown_version_but_keeps_older_ones_out() -> None:
+    verifier = FLEET.verifier()
+    verifier.restore_or_wait(b"rubbish", now=FLEET.time())
+    assert not verifier.adopt(LIST)
+    assert verifier.lacks_list
+    with pytest.raises(RemoteProtocolError, match="replayed"):
+        verifier.revoke(Revocations(version=2))
+    assert verifier.revoke(Revocations(version=3))
+
+
+def test_corrupt_list_of_the_identity_is_ignored_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    verifier = FLEET.verifier()
+    assert not verifier.adopt(LIST[:-1])
+    assert not verifier.has_list
+    assert "ignored the revocation list in the identity directory" in caplog.text

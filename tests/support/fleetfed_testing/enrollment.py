@@ -32,7 +32,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission
 from fleetfed.shared.trust.enrollment import REQUEST
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.invitation import Invitation, pin
+from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.enrollment import EnrollRequest, Purpose
@@ -99,7 +99,7 @@ class EnrollmentHarness:
         """Let the authority invite devices, and give the service its grant."""
         secret, grant = admissions.invite(self.keyring, site=site, owner=owner, device=device, now=now)
         own, settings = self.enroller.identity, {"lifetime": DAY, **settings}
-        token = self.enroller.add_token(grant, trust=(own.root, own.bundle), now=now, **settings)
+        token = self.enroller.add_token(grant, trust=(own.root, own.bundle, own.revocations), now=now, **settings)
         return NewToken(base64.urlsafe_b64encode(secret).decode(), token)
 
     def token(self, **settings: Any) -> str:
@@ -108,7 +108,8 @@ class EnrollmentHarness:
 
     def invitation(self, url: str = "") -> str:
         """Return an invitation for the service at ``url``, or for enrolling through files."""
-        ca, root = pin(self.enroller.server_ca), pin(self.keyring.authority_key, self.enroller.identity.root)
+        own = self.enroller.identity
+        ca, root = pin(self.enroller.server_ca), trust_pin(own.authority_key, own.root, own.bundle, own.revocations)
         return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, hub=url, token=self.token(), root=root).to_text()
 
     def lock_out(self, names: list[str], *, now: int = NOW) -> None:

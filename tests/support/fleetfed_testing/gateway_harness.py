@@ -131,8 +131,10 @@ class GatewayHarness:
             request_chunks=self._ask,
             on_served=self.executor.handle,
         )
+        self.returned: asyncio.Queue[bytes] = asyncio.Queue()
+        self.held = HeldMessages(self.state, self.relay, self.upstream, trust=bytes, publish=self.returned.put)
         self.receiver = GatewayReceiver(
-            held=HeldMessages(self.state, self.relay, self.upstream, trust=bytes, publish=lambda _: asyncio.sleep(0)),
+            held=self.held,
             verifier=self.verifier,
             machine=self.machine,
             executor=self.executor,

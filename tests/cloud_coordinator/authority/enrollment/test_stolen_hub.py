@@ -12,6 +12,7 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness, invitation_key, 
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import create_state
 from fleetfed.cloud_coordinator.authority.keys import admissions
+from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.device.enrollment import enroll
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -21,6 +22,7 @@ from fleetfed.shared.trust import admission, certificates
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.enrollment import ANSWER, Seal
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import SPENT_ALL, Purpose
 from fleetfed.shared.wire.hub import ImportAuthority
@@ -216,3 +218,18 @@ def test_planted_key_file_makes_the_hubs_installation_load_no_library(enrollment
     (enrollment.settings.state / "ca.key").unlink()
     with pytest.raises(ConfigError, match="not the invitation's"):
         create_state(enrollment.settings, now=NOW)
+
+
+@pytest.mark.parametrize("part", ["bundle", "revocations"])
+def test_hub_cannot_give_a_new_device_older_trust_than_its_invitation(enrollment: EnrollmentHarness, part: str) -> None:
+    older: dict[str, Any] = {"bundle": owners_of(enrollment.keyring).bundle(), "revocations": b""}
+    enrollment.replace_hub()
+    invitation = parse_invitation(enrollment.invitation())
+    honest = enrollment.enroller.answer(enrollment.request("d1", invitation.token), now=NOW)
+    forged = ANSWER.close(replace(ANSWER.open(honest).body, **{part: older[part]}), enrollment.enroller.identity.key)
+    before = files_of(enrollment)
+    with pytest.raises(RemoteProtocolError, match="policy or revocation list"):
+        enroll.accept_answer(enrollment.path / "d1", forged, invitation)
+    assert files_of(enrollment) == before
+    enroll.accept_answer(enrollment.path / "d1", honest, invitation)
+    assert Identity.load(enrollment.path / "d1").revocations == enrollment.keyring.revocations()

@@ -14,6 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.shared.audit.check import read_logs
 from fleetfed.shared.audit.log import LOG, AuditLog, read_log
+from fleetfed.shared.clock import DAY
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.trust.certificates import Role
@@ -135,3 +136,25 @@ async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_ke
     restore_backup(world.config, file, now=T0 + 3)
     reports = read_logs(state / LOG, world.identity, since=0, wanted=bool)
     assert [each.problem for each in reports.values()] == [""] * 3
+
+
+async def test_restore_in_place_keeps_the_revocations_since_the_backup(start: Start, tmp_path: Path) -> None:
+    world, file = start("own"), tmp_path / "fleet.tar"
+    write_backup(world.config, file, now=T0)
+    assert not (await world.ask(Command.KEYS_REVOKE, revocations=world.fleet.revocations(1, (777,)))).error
+    await world.close()
+    restore_backup(world.config, file, now=T0)
+    world.open()
+    assert world.coordinator.context.verifier.is_revoked(777)
+
+
+async def test_damaged_trust_file_is_neither_backed_up_nor_stops_renewals(start: Start, tmp_path: Path) -> None:
+    world, file = start("own"), tmp_path / "fleet.tar"
+    path = world.config.state / "trust.bin"
+    damaged = path.read_bytes().replace(b'"_type":"timestamp"', b'"_type":"timestamq"')
+    path.write_bytes(damaged)
+    write_backup(world.config, file, now=T0)
+    assert damaged not in file.read_bytes()
+    world.clock.now += 2 * DAY
+    await world.restart()
+    assert world.coordinator.shared.trust.store.issued == world.clock.now

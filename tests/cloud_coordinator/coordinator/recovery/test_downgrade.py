@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.control.commands import GetStatistics
 from fleetfed.shared.control.states import State
-from fleetfed.shared.system.files import add_checksum
+from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Command, Outcome
@@ -100,8 +100,8 @@ async def test_unknown_manifest_is_signed_again_and_the_round_resumes(training: 
 async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_opens_no_round(start: Start) -> None:
     world = start("own", autostart=False)
     path = world.config.state / "trust.bin"
-    saved = msgpack.unpackb(path.read_bytes())
-    path.write_bytes(newer := msgpack.packb(saved | {"bundle": with_limit(saved["bundle"])}))
+    saved = msgpack.unpackb(strip_checksum(path.read_bytes()))
+    path.write_bytes(newer := add_checksum(msgpack.packb(saved | {"bundle": with_limit(saved["bundle"])})))
     world.clock.now += DAY
     await world.restart()
     assert "too old to understand TrustBundle.limit" in (await world.ask(Command.ROUND_START)).detail

@@ -1,0 +1,56 @@
+"""What a member must remember of its trust metadata, so that it never goes back to an older version."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Annotated
+
+from fleetfed.shared.schema import Length
+from fleetfed.shared.wire.fields import Bytes32
+from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, MAX_ROOTS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TargetsFloor:
+    """The lowest version of the targets metadata, and so of the policy, that a member accepts.
+
+    Attributes:
+        version: The version of the last accepted targets; 0 before the first.
+        signers: The IDs of the keys that signed it, in hex.
+        threshold: The number of signatures that it needed.
+    """
+
+    version: int = 0
+    signers: tuple[str, ...] = ()
+    threshold: int = 1
+
+    def holds_under(self, targets_keys: Collection[str]) -> bool:
+        """Return whether the floor still applies when the root lists these key IDs for the targets.
+
+        A thief needs a threshold of keys to inflate the version, so only replacing that many resets the floor.
+        Replacing fewer can invalidate the last targets, while older ones with more signatures stay valid.
+        """
+        replaced = set(self.signers).difference(targets_keys)
+        return len(replaced) < self.threshold
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrustCheckpoint:
+    """The verified trust metadata from one source: a state file or an identity directory.
+
+    Attributes:
+        root: The latest root.
+        chain: The digests of the signed content of all known roots. The last one is that of ``root``.
+        floor: The lowest acceptable targets.
+        bundle: The last accepted bundle; empty for none. A later root may have replaced its keys.
+    """
+
+    root: Annotated[bytes, Length(1, MAX_ROOT)]
+    chain: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOTS)]
+    floor: TargetsFloor
+    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
+
+    def is_same_fleet(self, other: TrustCheckpoint) -> bool:
+        """Return whether the root of one checkpoint is the other's root, or a predecessor of it."""
+        return self.chain[-1] in other.chain or other.chain[-1] in self.chain
