@@ -60,6 +60,9 @@ def _check(options: argparse.Namespace) -> int:
         if each.name == "device":
             checks[Check.SENSOR_BROKER] = each.sensor_broker_problem()
             checks[Check.NOTICE] = each.notice()
+        if each.name == "broker" and not problem:
+            checks[Check.HUB] = each.hub_problem()
+        checks[Check.PERSISTENCE] = each.persistence_problem()
         outcomes[each] = Outcome(checks, note=note)
     report(options, outcomes, changed=False)
     return int(any(each.problem_of(Check.HEALTH) for each in outcomes.values()))

@@ -21,6 +21,10 @@ class Check(StrEnum):
     """A device can use its sensors' broker. An outage fails this under both releases, and so stops no upgrade."""
     NOTICE = "notice"
     """No sensor is silent, and no model is held back. Only `fleetfed join --check` has this, as a warning."""
+    HUB = "hub"
+    """A broker gets its lists from the hub. This is a warning like `NOTICE`, because a site outlasts a hub's outage."""
+    PERSISTENCE = "persistence"
+    """The state is neither in memory nor on an overlay. This is a warning like `NOTICE`."""
     TRIAL = "trial"
     """A device's trial neither crashes nor hangs. It has the following checks for each task."""
     RUNTIME = "runtime"
@@ -89,4 +93,5 @@ class Outcome:
         if problem := self.problem_of(Check.SERVING):
             causes.append(f"its trial could not serve the latest model: {problem}")
         causes.append(self.problem_of(Check.DATA) or self.note)
+        causes += [self.problem_of(Check.HUB), self.problem_of(Check.PERSISTENCE)]
         return "; ".join(filter(None, causes))

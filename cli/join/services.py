@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from fleetfed.cli.join.anchor import Anchor
 from fleetfed.cli.join.owner import as_owner, read_text
+from fleetfed.cli.join.persistence import reboot_warning
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
@@ -231,6 +232,24 @@ class LocalService:
 
         return self._find_in_statuses(find)
 
+    def hub_problem(self) -> str:
+        """Return why a broker gets no access list and revocations from the hub; empty if it does."""
+        cause = self._find_in_statuses(lambda status: str(status.get("hub_problem", "")))
+        if not cause:
+            return ""
+        return f"it cannot update its access list and revocations: {cause}"
+
+    def persistence_problem(self) -> str:
+        """Return why a reboot may erase the service's state; empty if nothing suggests that."""
+
+        def search() -> str:
+            for state in self._state_directories().values():
+                if warning := reboot_warning(state):
+                    return warning
+            return ""
+
+        return self._search_as_owner(search)
+
     def _find_in_statuses(self, find: Callable[[dict[str, Any]], str]) -> str:
         """Return the first text that ``find`` returns for the status of a task. A missing status is empty."""
 
@@ -243,6 +262,9 @@ class LocalService:
                     return f"task {task}: {text}" if task else text
             return ""
 
+        return self._search_as_owner(search)
+
+    def _search_as_owner(self, search: Callable[[], str]) -> str:
         if self.name == "device":
             # The owner may be unable to read the software.
             self.schema()

@@ -20,6 +20,7 @@ from typing import Final
 
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
+from fleetfed.cli.join.persistence import is_in_memory, reboot_warning
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.cli.join.unit import boot_program, render_boot, render_unit, unit_word
@@ -107,11 +108,11 @@ def require_writable() -> None:
 
 def require_persistent() -> None:
     """Raise `ConfigError` if a reboot would delete the identity and the privacy ledger. Warn if it might."""
-    kind = _run("stat", "--file-system", "--format=%T", str(layout.STATE)).strip()
-    if kind in ("tmpfs", "ramfs"):
-        raise ConfigError(f"{layout.STATE} is in memory ({kind}). Mount a persistent partition there, and join again")
-    if kind == "overlayfs":
-        console.print_lines(f"warning: {layout.STATE} is on an overlay. It must survive a reboot.", file=sys.stderr)
+    warning = reboot_warning(layout.STATE)
+    if is_in_memory(layout.STATE):
+        raise ConfigError(f"{warning}, and join again")
+    if warning:
+        console.print_lines(f"warning: {warning}.", file=sys.stderr)
 
 
 def warn_unless_memory_is_limited(cgroups: Path = Path("/sys/fs/cgroup")) -> None:

@@ -34,6 +34,25 @@ _PATIENCE: Final = 60
 """Seconds that the command of ``reload`` may take."""
 
 
+def read_tls_files(authority: Path) -> tuple[bytes, bytes]:
+    """Return the CA certificates and the TLS revocation lists in the directory of the authority's files, as PEM.
+
+    Raises:
+        ConfigError: a file is missing, or a revocation list is corrupt.
+    """
+    try:
+        bundle = (authority / BUNDLE).read_bytes()
+        crl = (authority / CRL).read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
+    try:
+        # A broker that loads a corrupt list rejects every client.
+        x509.earliest_end(authority / CRL)
+    except ValueError as error:
+        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed keys publish`") from error
+    return bundle, crl
+
+
 def broker_files(
     enroller: Enroller, inventory: str, *, now: int, listed: bool = False, topic_prefix: str = ""
 ) -> dict[str, bytes]:
@@ -49,16 +68,7 @@ def broker_files(
         ConfigError: an imported file is missing or invalid.
     """
     authority = enroller.settings.authority
-    try:
-        bundle = (authority / BUNDLE).read_bytes()
-        crl = (authority / CRL).read_bytes()
-    except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
-    try:
-        # A broker that loads a corrupt list rejects every client.
-        x509.earliest_end(authority / CRL)
-    except ValueError as error:
-        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed keys publish`") from error
+    bundle, crl = read_tls_files(authority)
     acl = "# No site of this broker has a gateway, so nobody has access.\n"
     if not (authority / inventory).exists() or (authority / inventory).stat().st_size:
         members = _with_enrolled(load_inventory(authority / inventory), enroller, listed)

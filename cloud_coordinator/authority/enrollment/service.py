@@ -29,7 +29,7 @@ from aiohttp.http import HttpProcessingError
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
+from fleetfed.cloud_coordinator.authority.enrollment.broker_files import read_tls_files, write_broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
@@ -206,11 +206,15 @@ class EnrollService(Service):
             await self._server.shutdown(self._settings.limits.seconds)
 
     def not_ready_reason(self) -> str:
-        """Return why the authority's decisions cannot be read; empty if they can."""
+        """Return why the authority's decisions or TLS revocations cannot be read; empty if they can."""
         try:
             self.enroller.decisions.read()
         except (ConfigError, StorageError, OSError) as error:
             return f"the hub rejects all requests: {error}"
+        try:
+            read_tls_files(self._settings.authority)
+        except ConfigError as error:
+            return f"the hub cannot update the brokers' access lists and revocations: {error}"
         return ""
 
     def status(self) -> dict[str, object]:

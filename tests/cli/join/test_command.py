@@ -190,7 +190,7 @@ def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
     assert hub.run("join --check --dir d", code=1)["services"][0]["problem"] == "task b: training failed"
     write_status("d/device/state/tasks/b")
     write_status("d/device/state/tasks/left", not_ready_reason="stopped")
-    assert hub.run("join --check --dir d")["services"][0]["warning"] == "a.npz is missing"
+    assert hub.run("join --check --dir d")["services"][0]["warning"].startswith("a.npz is missing")
 
 
 def test_join_asks_for_a_restart_and_check_says_whether_the_device_can_train(
