@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
-from fleetfed.shared.control.errors import CommandError
+from fleetfed.cloud_coordinator.coordinator.storage.store import RESTORED
+from fleetfed.shared.control.errors import CLOCK, CommandError
 from fleetfed.shared.control.tables import Reply, Table, to_table
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
@@ -53,15 +54,27 @@ class Call(ABC):
 
 @dataclass(kw_only=True)
 class SignedCall(Call):
-    """A request that ``sender`` has signed. Its response is kept until the request expires."""
+    """A request that ``sender`` signed at ``issued_at`` (unix milliseconds). Its response is kept until it expires."""
 
     sender: Certificate
+    issued_at: int
 
     def admit(self, *, changes: bool) -> Certificate:
-        """Require that a change expires within a day, so that its stored response can be deleted."""
+        """Require that a change expires within a day, and that it was signed after the last restore."""
         if changes and (not self.keep_until or self.keep_until - self.context.clock() > _MAX_LIFETIME):
             raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
+        if changes and self._predates_restore():
+            raise CommandError(CLOCK, "the command was signed before the coordinator was restored. Send it again.")
         return self.sender
+
+    def _predates_restore(self) -> bool:
+        """Return whether a restore may have erased the response that would show this request to be a replay."""
+        stored = self.context.store.document(RESTORED)
+        if stored is None:
+            return False
+        restored_at = int.from_bytes(stored, "big")
+        # A clock that was ahead during the restore must not lock the operators out.
+        return self.issued_at < restored_at <= self.context.clock()
 
     def encode(self, outcome: Reply | CommandError) -> bytes:
         """Return the signed response."""

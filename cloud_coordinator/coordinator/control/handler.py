@@ -55,13 +55,16 @@ class CommandHandler:
             RemoteProtocolError: The request cannot be verified.
         """
         request, header, sender = self._open(operator, message)
-        key = header.fields.message_id
-        expires = header.fields.expires_at
-        await self.execute(
-            SignedCall(
-                context=self.context, operator=operator, request=request, key=key, keep_until=expires, sender=sender
-            )
+        call = SignedCall(
+            context=self.context,
+            operator=operator,
+            request=request,
+            key=header.fields.message_id,
+            keep_until=header.fields.expires_at,
+            sender=sender,
+            issued_at=header.fields.issued_at,
         )
+        await self.execute(call)
 
     async def execute(self, call: Call) -> None:
         """Execute or reject a request, unless it was answered before, and send the response."""

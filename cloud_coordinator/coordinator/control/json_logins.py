@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGINS
 from fleetfed.shared.control.access import NOT_ALLOWED, controls_fleet
 from fleetfed.shared.control.commands import AllowJson, DenyJson
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate
-
-_DOCUMENT: Final = "json/{}"
 
 
 @dataclass
@@ -34,25 +32,25 @@ class JsonLogins:
             raise CommandError("invalid", f"the certificate does not make {command.id} an operator of the whole fleet")
 
         def apply() -> Empty:
-            self.context.store.put_document(_DOCUMENT.format(command.id), command.certificate)
+            self.context.store.put_document(JSON_LOGINS + command.id, command.certificate)
             return Empty()
 
         return apply
 
     def deny(self, command: DenyJson) -> Callable[[], Empty]:
         """Return the function that deletes a login's certificate."""
-        if self.context.store.document(_DOCUMENT.format(command.id)) is None:
+        if self.context.store.document(JSON_LOGINS + command.id) is None:
             raise CommandError("no_such_login", f"{command.id} has no permission to withdraw. Check the id and --task.")
 
         def apply() -> Empty:
-            self.context.store.delete_document(_DOCUMENT.format(command.id))
+            self.context.store.delete_document(JSON_LOGINS + command.id)
             return Empty()
 
         return apply
 
     def certificate(self, login: str) -> Certificate:
         """Return the certificate of an allowed login, unless it has expired or is revoked."""
-        if (stored := self.context.store.document(_DOCUMENT.format(login))) is None:
+        if (stored := self.context.store.document(JSON_LOGINS + login)) is None:
             option = f" --task {self.context.task}" if self.context.task else ""
             raise CommandError(
                 NOT_ALLOWED,

@@ -35,7 +35,14 @@ from fleetfed.cloud_coordinator.coordinator.settings.database_url import databas
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore, copy_if_older, has_tables
+from fleetfed.cloud_coordinator.coordinator.storage.store import (
+    JSON_LOGINS,
+    RESTORED,
+    RUN,
+    CoordinatorStore,
+    copy_if_older,
+    has_tables,
+)
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
@@ -233,6 +240,8 @@ def _make_restorable(store: CoordinatorStore, now: int) -> int:
 def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[Backup, Path | None]:
     """Replace the database by that of a backup, and add its objects. An existing audit log stays: it is newer.
 
+    All permissions for JSON requests end. Commands that were signed before ``now``, in unix milliseconds, are rejected.
+
     Returns:
         The backup's metadata, and the directory to which the old database was moved, or None if there was none.
 
@@ -258,9 +267,9 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
                 source = unpacked / "tasks" / name
                 own_blobs, own_replaced = _prepare(task, source, now)
                 with closing(CoordinatorStore(task.database_url, own_blobs)) as own:
-                    _load(own, own_blobs, source, own_replaced)
+                    _load(own, own_blobs, source, own_replaced, now)
             fetch_files(state, store)
-            _load(store, blobs, unpacked, replaced)
+            _load(store, blobs, unpacked, replaced, now)
             for names in ((TRUST,), (*(path.name for path in _earlier_logs(unpacked)), "audit.head", LOG)):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
@@ -271,7 +280,11 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
     return about, replaced
 
 
-def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None) -> None:
+def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None, now: int) -> None:
+    with _open_copy(unpacked / _DATABASE, blobs) as snapshot, snapshot.transaction():
+        # The backup lacks the permissions that were withdrawn since, and the commands that were answered since.
+        snapshot.delete_documents(JSON_LOGINS)
+        snapshot.put_document(RESTORED, now.to_bytes(8, "big"))
     store.replace_content(sqlite_url(unpacked / _DATABASE))
     # The directory's objects were set aside. An object store may still serve another coordinator.
     if replaced and not isinstance(blobs, ObjectStore):

@@ -21,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, Publisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
+from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGINS
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST, PRIVACY, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
@@ -59,6 +60,8 @@ class Adoption:
             if self.machine.round is not None:
                 self.executor.handle(events.AbortRequested("the fleet is ahead of this coordinator's database"))
             self.executor.handle(events.PauseRequested(PAUSED))
+            # A database that was copied back by hand may have permissions that were withdrawn since.
+            self.context.store.delete_documents(JSON_LOGINS)
 
     async def skip_rounds(self, last: int, signed: bytes = b"") -> str:
         """Pause, and continue the round numbers after the fleet's last round. Return a summary.

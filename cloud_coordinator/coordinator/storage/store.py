@@ -59,6 +59,10 @@ T = TypeVar("T")
 
 RUN: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
+RESTORED: Final = "restored"
+"""Name of the stored document with the time of the last restore, in unix milliseconds as a big-endian integer."""
+JSON_LOGINS: Final = "json/"
+"""Prefix of the stored documents with the certificate of a login that may change rounds with JSON requests."""
 _INLINE: Final = 4 * limits.MIB
 """Largest partial sum in bytes that is stored in the database itself, which needs one sync instead of three."""
 _BATCH: Final = 500
@@ -415,6 +419,10 @@ class CoordinatorStore:
     def delete_document(self, name: str) -> None:
         """Delete the value of ``name``, if there is one."""
         self._write(sa.delete(tables.documents).where(tables.documents.c.name == name))
+
+    def delete_documents(self, prefix: str) -> None:
+        """Delete the values of all names that start with ``prefix``."""
+        self._write(sa.delete(tables.documents).where(tables.documents.c.name.startswith(prefix, autoescape=True)))
 
     # --- Copies of files ----------------------------------------------------------------------------------------------
 
