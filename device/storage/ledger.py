@@ -71,7 +71,10 @@ class PrivacySpending:
     def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> PrivacySpending:
         """Return the spending without the rounds of coordinators that are not trusted; its participations stay."""
         rounds = {key: last for key, last in self.rounds.items() if not key or is_trusted(KeyId(bytes.fromhex(key)))}
-        return self if len(rounds) == len(self.rounds) else replace(self, rounds=rounds)
+        if len(rounds) == len(self.rounds):
+            return self
+        # Its answers are discarded too. If its key is listed again, a second answer to its plan must be charged.
+        return replace(self, rounds=rounds, last_plan=b"")
 
 
 NO_SPENDING: Final = PrivacySpending()

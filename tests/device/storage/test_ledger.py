@@ -260,3 +260,23 @@ def test_hedge_secret_persists_and_is_regenerated_if_truncated(tmp_path: Path) -
     other = DeviceStore(tmp_path / "b")
     assert other.hedge() != secret
     other.close()
+
+
+def test_plan_of_a_coordinator_that_is_removed_and_listed_again_is_charged_again(tmp_path: Path) -> None:
+    asked = plan(5, privacy=noisy(100))
+    store = DeviceStore(tmp_path)
+    store.debit("demo", debit(store.spending("demo"), asked, signer=b"c" * 16))
+    store.discard_untrusted(lambda _: False)
+    spending = store.spending("demo")
+    store.close()
+    assert debit(spending, asked, signer=b"c" * 16).participations == 2
+
+
+def test_device_that_enrolls_again_inherits_its_participations_but_not_their_cost() -> None:
+    floor = PrivacyFloor(max_epsilon=6.0)
+    spending = debit(PrivacySpending(), plan(1, privacy=noisy(100)), floor)
+    second = plan(2, privacy=noisy(100))
+    assert rejection(spending, second, floor) is not None
+    inherited = PrivacySpending().with_at_least(spending.participations)
+    assert rejection(inherited, second, floor) is None
+    assert rejection(inherited, plan(2, privacy=noisy(1)), floor) is not None
