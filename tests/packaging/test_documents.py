@@ -129,11 +129,15 @@ def test_modules_and_functions_referenced_in_docs_exist() -> None:
 
 
 def test_every_mitigated_attack_in_the_threat_model_references_a_test() -> None:
-    lines = (ROOT / "docs" / "concepts/threat-model.md").read_text().splitlines()
-    table = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
-    rows = [row for row in table if len(row) == 3 and row[1] in ("stopped", "bounded", "not stopped")]
+    text = (ROOT / "docs" / "concepts/threat-model.md").read_text()
+    tables = re.findall(r"^\| Attack \|.*\n.*\n((?:\|.*\n)+)", text, re.MULTILINE)
+    rows = "".join(tables).splitlines()
     assert len(rows) > 20
-    assert not [attack for attack, verdict, why in rows if verdict != "not stopped" and ".py::" not in why]
+    for row in rows:
+        attack, verdict, explanation = row.strip("| ").split(" | ")
+        assert verdict in ("stopped", "bounded", "not stopped"), attack
+        # Another test checks that each reference of this form exists.
+        assert verdict == "not stopped" or re.search(r"`tests/[\w/]+\.py::test_\w+`", explanation), attack
 
 
 def test_the_benchmark_index_lists_every_script() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
+from fleetfed_testing.trust_repository import Owners, keys
 
 from fleetfed.cli.join.anchor import Anchor, Offer
 from fleetfed.cli.join.services import LocalService
@@ -134,3 +135,16 @@ def test_only_a_key_with_every_role_in_the_owners_metadata_succeeds_the_authorit
     assert anchor.authority == successor.hex()
     with pytest.raises(ConfigError, match="have not named"):
         anchor.after(old)
+
+
+def test_replaced_targets_keys_can_name_an_authority_until_the_machine_joins_again() -> None:
+    owners = Owners(now=unix_ms())
+    anchor = Anchor.first(Offer(authority=owners.authority.public, root=owners.roots[0], bundle=owners.bundle()))
+    thief = Owners(now=owners.now, authority=SigningKey.generate())
+    forged = Offer(authority=thief.authority.public, root=owners.roots[0], bundle=thief.bundle())
+    owners.targets_keys = keys("targets", generation=2)
+    rotated = Offer(authority=owners.authority.public, root=owners.root_(), bundle=owners.bundle())
+    assert anchor.after(forged).authority == thief.authority.public.hex()
+    joined_again = anchor.after(rotated)
+    with pytest.raises(ConfigError, match="have not named"):
+        joined_again.after(forged)
