@@ -1,4 +1,4 @@
-"""`fleetfed join --check` reports faults that leave a service connected."""
+"""Covers `fleetfed join --check` with faults that leave a service connected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A restore brings back neither an answered command nor a withdrawn permission."""
+"""Covers a restore: it brings back neither an answered command nor a withdrawn permission."""
 
 from __future__ import annotations
 
