@@ -189,3 +189,9 @@ def explain(config: Path, timeout: float, as_json: bool) -> None:
         print("The rounds are not differentially private. See `fleetfed privacy plan` and [rounds.privacy].")
     else:
         output.pairs(to_table(result), first=_FIRST)
+        if result.epsilon is None:
+            total = result.rounds + result.rounds_without_privacy
+            print(
+                f"No epsilon covers the model as a whole. {result.rounds_without_privacy} of {total} rounds had no "
+                "noise, or a restore has lost their records."
+            )

@@ -81,6 +81,7 @@ COLUMNS: Final = (
     "bytes_up",
     "bytes_down",
     "epsilon",
+    "epsilon_spent",
     "seconds",
     "fleet_seconds",
 )
@@ -118,6 +119,8 @@ def progress_line(row: Mapping[str, Any]) -> str:
         measured += f"{AGREEMENT} {row[AGREEMENT]:.2f}  "
     traffic = f"up {format_size(row['bytes_up']):>8}  down {format_size(row['bytes_down']):>8}"
     epsilon = f"  epsilon {row['epsilon']:.3g}" if row["epsilon"] else ""
+    if spent := row.get("epsilon_spent"):
+        epsilon = f"  no epsilon for the model (DP rounds spent {spent:.3g})"
     missing = f"  without: {tally(row['missing'])}" if row["missing"] else ""
     devices = f"{row['contributors']} devices"
     return f"round {row['round']:>3}  {measured}{devices}  {traffic}  {row['seconds']:.2f} s{epsilon}{missing}"

@@ -113,7 +113,7 @@ class SimulatedRounds:
             "round": signed.plan.round,
             "missing": dict(missing),
             "bytes_up": bytes_up(results, config, ring),
-            "epsilon": self.server.epsilon,
+            **self.server.privacy_cost,
             "fleet_seconds": longest if self.pace else None,
         }
         setting, needed = max(config.minimum_contributors.items(), key=lambda each: each[1])

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
@@ -158,6 +159,9 @@ def simulate(
     given = rounds_table(
         rounds, settings, epochs=epochs, learning_rate=learning_rate, optimizer=optimizer, fraction=fraction, mode=mode
     )
+    turns_off = turns_privacy_off(given)
+    if turns_off:
+        del given["privacy"]
     reported = CallbackList(callbacks, given)
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     named = by_device(data)
@@ -188,7 +192,8 @@ def simulate(
     # All tables are read in the order of the first one.
     card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
     start = replace(start, card=name_classes(start.model, card, (source.config.path for source in sources)))
-    _check_possible(configured.rounds, start, combines=combine is not None)
+    _check_possible(configured.rounds, combines=combine is not None)
+    _check_earlier_privacy(configured.rounds, start, turns_off=turns_off)
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
@@ -365,7 +370,7 @@ def _with_cache(device: SimulatedDevice, file: Path) -> SimulatedDevice:
     return replace(device, data=replace(device.data, config=replace(device.data.config, features=file)))
 
 
-def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
+def _check_possible(config: RoundConfig, *, combines: bool) -> None:
     """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
     privacy = config.privacy
     if config.training.keep_state:
@@ -374,7 +379,17 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
         raise ConfigError("`repeat` cannot be simulated, because a simulation ends with its run. Remove the setting")
     if combines and (privacy or config.aggregation.robust is not Robust.NONE):
         raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
-    if privacy and any(row["epsilon"] for row in start.history):
+
+
+def _check_earlier_privacy(config: RoundConfig, start: Run, *, turns_off: bool) -> None:
+    """Reject the continuation of a private run, unless the caller ``turns_off`` DP."""
+    costs = [row["epsilon"] or row.get("epsilon_spent") for row in start.history]
+    if config.privacy is None and costs and costs[-1] and not turns_off:
+        raise ConfigError(
+            "the run had differential privacy, but these settings have none. After a round without noise, no epsilon "
+            "covers the model. Pass privacy=False to continue without DP"
+        )
+    if config.privacy is not None and any(costs):
         raise ConfigError(
             "a DP run cannot be continued because its privacy ledgers are not saved. Simulate all rounds in one call"
         )

@@ -151,15 +151,19 @@ class RoundPage(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacyStatement(Reply):
-    """The epsilon of all DP rounds so far, with everything that is needed to interpret it.
+    """The privacy guarantee of all rounds so far, with everything that is needed to interpret it.
 
     Attributes:
-        epsilon_at_most: The epsilon once a device has used all its participations.
-        rounds, rounds_without_privacy: The numbers of rounds that epsilon covers and does not cover.
+        epsilon: The epsilon of the model as a whole. There is none if any round had no noise.
+        epsilon_spent: The part of the budget that the DP rounds have spent.
+        epsilon_at_most: What they will have spent once a device has used all its participations.
+        rounds: The number of rounds with noise.
+        rounds_without_privacy: The number of all other rounds. It includes lost rounds whose noise is unknown.
         honest: The parties that must be honest.
     """
 
-    epsilon: float
+    epsilon: float | None
+    epsilon_spent: float
     delta: float
     unit: str
     relation: str
@@ -210,7 +214,7 @@ class RoundStatus(RunSummary):
         awaited, absent: The members that the open round waits for, and those that rounds no longer wait for.
         policy_gaps: The ways in which the policy allows less privacy than the rounds use.
         settings: The ``[rounds]`` table of the current run.
-        privacy: The privacy statement after the last DP round, if there was one.
+        privacy: The privacy statement about all rounds so far, if any of them was a DP round.
         history: The last rounds, oldest first.
     """
 

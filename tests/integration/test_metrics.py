@@ -55,7 +55,8 @@ async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path
         privacy = {"mechanism": "devices", "honest": 2, "epsilon": 1000, "participations": 1}
         private = fleet.fit(1, metrics=["accuracy"], privacy=privacy, update_bytes=3000)
         (row,) = private.history
-        assert row["epsilon"]
+        assert row["epsilon_spent"]
+        assert row["epsilon"] is None
         assert 0 < abs(row["holdout_accuracy"] - exact) < 6 * row["holdout_noise"]
         # The inverse is the noisy total in standard deviations: about 6.3, plus a standard normal variable.
         assert 2 < 1 / row["holdout_noise"] < 11

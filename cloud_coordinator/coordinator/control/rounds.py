@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
 from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import CANNOT_END
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
@@ -39,6 +40,7 @@ from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.messages import Plan
 
 _MAX_IDS: Final = 1000
 """The number of ids of maximum length that fit into one response."""
@@ -80,11 +82,32 @@ class RoundCommands:
         """Start rounds."""
         check_no_round(self.machine, "round start")
         settings = self._settings(command.settings)
-        await self._check_plan(settings)
+        turns_off = turns_privacy_off(command.settings)
+        plan = await self._check_plan(settings, turns_off=turns_off)
         # A round may have opened during the check.
         check_no_round(self.machine, "round start")
         warnings = self._why_scores_cannot_end(settings)
-        return lambda: RunStarted(**vars(self._apply(events.StartRequested(settings))), warnings=warnings)
+        warnings += self._limits_of_guarantee(settings, plan)
+
+        def apply() -> RunStarted:
+            if turns_off:
+                self.planner.modes.budget.turn_off()
+            return RunStarted(**vars(self._apply(events.StartRequested(settings))), warnings=warnings)
+
+        return apply
+
+    def _limits_of_guarantee(self, settings: RoundConfig, plan: Plan | None) -> tuple[str, ...]:
+        """Return warnings if no epsilon will cover the model, and about the end of a schedule's budget."""
+        budget = self.planner.modes.budget
+        coverage = budget.account().coverage
+        warnings = []
+        if settings.privacy is None and coverage.requires_noise:
+            warnings.append("differential privacy is now off, so no epsilon will cover the model as a whole")
+        if settings.privacy is not None and coverage.noisy_rounds < self.machine.last_round:
+            warnings.append("earlier rounds had no differential privacy, so no epsilon will cover the model as a whole")
+        if end_of_budget := budget.schedule_warning(settings, plan):
+            warnings.append(end_of_budget)
+        return tuple(warnings)
 
     def _why_scores_cannot_end(self, settings: RoundConfig) -> tuple[str, ...]:
         """Return a warning if a run's target or early stopping cannot take effect in the current fleet."""
@@ -104,7 +127,8 @@ class RoundCommands:
         settings = self._settings(command.settings)
         try:
             with contextlib.suppress(ConfigError):
-                await self._check_plan(settings)
+                # Nothing starts, and the rejection of dropped DP must not hide one by the policy.
+                await self._check_plan(settings, turns_off=True)
         except CommandError as error:
             if error.label == RejectReason.BELOW_POLICY:
                 raise
@@ -197,14 +221,21 @@ class RoundCommands:
         if isinstance(deadline, int | float) and deadline >= self.defaults.expires:
             # The configured expiry belongs to a shorter deadline.
             overrides = {"expires": 0.0, **overrides}
+        if turns_privacy_off(overrides):
+            overrides = overrides | {"privacy": None}
         table = config.merge(RoundConfig, to_table(self.defaults.raised_to(self.policy())), overrides)
         return config.build(RoundConfig, table, where="round start")
 
-    async def _check_plan(self, settings: RoundConfig, request: events.MeasurementRequested | None = None) -> None:
+    async def _check_plan(
+        self, settings: RoundConfig, request: events.MeasurementRequested | None = None, *, turns_off: bool = False
+    ) -> Plan | None:
+        """Return the next plan with these settings, or None if there is no model to train yet."""
         await PrivacyBudget.prepare(settings)
         try:
-            if self.versions.recent or request:
-                self.planner.draft(settings, request, number=self.machine.last_round + 1, now=self.clock())
+            self.planner.check_privacy_is_kept(settings, turns_off=turns_off)
+            if not self.versions.recent and not request:
+                return None
+            return self.planner.draft(settings, request, number=self.machine.last_round + 1, now=self.clock()).plan
         except RemoteProtocolError as error:
             # Every device would decline such a plan, so the operator gets the error instead.
             raise CommandError(error.reason.value, aborts.why_no_plan(error)) from error

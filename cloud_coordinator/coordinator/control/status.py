@@ -67,7 +67,7 @@ class StatusReporter:
             warnings=tuple(filter(None, self.warnings())),
             policy_gaps=tuple(self.active.modes.policy_gaps(run.config, self.active.updates)),
             settings=to_table(run.config),
-            privacy=self.archive.promise() or Empty(),
+            privacy=self.active.modes.budget.statement(self.machine.last_round) or Empty(),
             history=tuple(map(history_row, self.archive.history)),
         )
 

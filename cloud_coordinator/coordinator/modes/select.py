@@ -53,8 +53,12 @@ class Modes:
 
     def charge(self, plan: Plan) -> dict[str, object]:
         """Charge a round that opens to the privacy budget, and return its mode and cost for its report."""
-        spent = {} if plan.privacy is None else {PRIVACY: asdict(self.budget.spend(plan, plan.privacy))}
-        return {"mode": plan.mode.value, **spent}
+        if plan.privacy is not None:
+            self.budget.spend(plan, plan.privacy)
+        report: dict[str, object] = {"mode": plan.mode.value}
+        if statement := self.budget.statement(plan.round):
+            report[PRIVACY] = asdict(statement)
+        return report
 
     def updates(self, plan: Plan, plan_hash: Digest, secret: SealSecret | None) -> RoundUpdates:
         """Return the handler of a signed plan's updates."""

@@ -19,11 +19,12 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.privacy.coverage import Coverage
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.cost import ORDERS, gaussian_precision, skellam_bounds
@@ -113,23 +114,26 @@ class Account:
 
     Attributes:
         segments: Oldest first.
+        coverage: Which rounds are known to have had noise. A lost round is charged even if that is unknown.
     """
 
     segments: Annotated[tuple[Segment, ...], Length(0, 10_000)] = ()
+    coverage: Coverage = field(default_factory=Coverage)
 
-    def after(self, segment: Segment, number: int) -> Account:
-        """Return the account with one more round, which has this number.
+    def after(self, segment: Segment, number: int, *, rounds: int = 1) -> Account:
+        """Return the account with more consecutive rounds, of which the first has this number.
 
         Devices forget when they last took part once the coordinator's key is no longer trusted, so
         no minimum separation holds between the rounds of two keys.
         """
+        end = number + rounds - 1
         if self.segments and self.segments[-1].name == segment.name:
             last = self.segments[-1]
             if last.signer != segment.signer:
                 last = replace(last, before=last.participations, first=number, signer=segment.signer)
-            grown = replace(last, rounds=last.rounds + 1, last=number)
-            return Account(segments=(*self.segments[:-1], grown))
-        return Account(segments=(*self.segments, replace(segment, rounds=1, first=number, last=number)))
+            grown = replace(last, rounds=last.rounds + rounds, last=end)
+            return replace(self, segments=(*self.segments[:-1], grown))
+        return replace(self, segments=(*self.segments, replace(segment, rounds=rounds, first=number, last=end)))
 
     def epsilon(self, delta: float) -> float:
         """Return the largest epsilon that the rounds have cost any one device."""
@@ -195,19 +199,30 @@ def costing(epsilon: float, delta: float) -> Segment:
     return replace(segment, noise_multiplier=calibrate(segment, epsilon, delta) * 0.999)
 
 
-def statement(privacy: Privacy, account: Account, *, number: int = 0) -> PrivacyStatement:
-    """Return the complete privacy statement: epsilon with everything that is needed to interpret it.
+def with_cost(account: Account, cost: float, delta: float) -> Account:
+    """Return the account with further rounds, of which only the epsilon ``cost`` at ``delta`` is known."""
+    segments = (*account.segments, costing(cost, delta))
+    charged = account.coverage.charged
+    if charged is not None:
+        at_most = epsilon(tuple(segment.full() for segment in segments), charged.delta)
+        spent = epsilon(segments, charged.delta)
+        charged = replace(charged, epsilon=spent, epsilon_spent=spent, epsilon_at_most=at_most)
+    return Account(segments=segments, coverage=replace(account.coverage, charged=charged, requires_noise=True))
+
+
+def statement(privacy: Privacy, account: Account) -> PrivacyStatement:
+    """Return the privacy statement about the charged rounds alone. `Coverage.statement` adds the other rounds.
 
     Args:
         privacy: The DP parameters of the last plan.
         account: The account, including that plan's round.
-        number: The number of its round. Rounds are counted from 1; those that are not in the account had no noise, and
-            epsilon does not cover them.
     """
     *before, last = account.segments
     noisy = sum(segment.rounds for segment in account.segments)
+    spent = account.epsilon(privacy.delta)
     return PrivacyStatement(
-        epsilon=account.epsilon(privacy.delta),
+        epsilon=spent,
+        epsilon_spent=spent,
         delta=privacy.delta,
         unit=UNIT,
         relation=RELATION,
@@ -217,7 +232,7 @@ def statement(privacy: Privacy, account: Account, *, number: int = 0) -> Privacy
         min_separation=privacy.min_separation,
         epsilon_at_most=epsilon((*before, last.full()), privacy.delta),
         rounds=noisy,
-        rounds_without_privacy=max(number - noisy, 0),
+        rounds_without_privacy=0,
         honest=TRUSTED[privacy.mechanism],
     )
 

@@ -7,12 +7,13 @@ because devices have charged it to their own.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import math
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.privacy import accounting
+from fleetfed.cloud_coordinator.coordinator.privacy import accounting, schedule
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account, Segment
 from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
@@ -27,7 +28,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.analytics import AnalyticsQuery
-from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.messages import Manifest, Plan
 from fleetfed.shared.wire.privacy import Privacy
 
 ACCOUNT: Final = "privacy"
@@ -37,7 +38,7 @@ _SLACK: Final = 1e-6
 
 
 class PrivacyBudgetError(FleetFedError):
-    """One more round would exceed the privacy budget. The message gives the fix."""
+    """The privacy budget does not cover one more round. The message gives the fix."""
 
 
 class PrivacyBudget:
@@ -140,16 +141,65 @@ class PrivacyBudget:
                 f"{limit:g}. Stop training, or accept a weaker guarantee and raise rounds.privacy.epsilon."
             )
 
-    def spend(self, plan: Plan, privacy: Privacy) -> PrivacyStatement:
-        """Add a DP round that is being opened to the account; return the new privacy statement."""
-        after = self.account().after(self._segment(plan, privacy), plan.round)
-        self._save(after)
-        return accounting.statement(privacy, after, number=plan.round)
+    def spend(self, plan: Plan, privacy: Privacy) -> float:
+        """Add a DP round that is being opened to the account; return the epsilon that all DP rounds have spent."""
+        account = self.account().after(self._segment(plan, privacy), plan.round)
+        account = replace(account, coverage=account.coverage.with_noisy_round(plan.round))
+        return self._save_charged(account, privacy).epsilon_spent
+
+    def _save_charged(self, account: Account, privacy: Privacy) -> PrivacyStatement:
+        charged = accounting.statement(privacy, account)
+        coverage = replace(account.coverage, charged=charged, requires_noise=True)
+        self._save(replace(account, coverage=coverage))
+        return charged
+
+    def statement(self, last_round: int) -> PrivacyStatement | None:
+        """Return the statement about all rounds so far, or None if no DP round is known.
+
+        Raises:
+            StorageError: The account is corrupt.
+        """
+        try:
+            return self.account().coverage.statement(last_round)
+        except TooOldError:
+            # The status must stay available. An attempt to open a round reports the error.
+            return None
+
+    def turn_off(self) -> None:
+        """Allow rounds without noise, until the next DP round."""
+        account = self.account()
+        if account.coverage.requires_noise:
+            self._save(replace(account, coverage=replace(account.coverage, requires_noise=False)))
+
+    def schedule_warning(self, config: RoundConfig, plan: Plan | None) -> str:
+        """Return when a schedule of DP rounds will have spent the budget; empty for other settings.
+
+        Args:
+            config: The settings of the run.
+            plan: Its next plan, which is not charged yet. None if there is no model.
+        """
+        if not schedule.is_private_schedule(config):
+            return ""
+        account = self.account()
+        charged_rounds = sum(segment.rounds for segment in account.segments)
+        rounds_left = max(schedule.rounds_per_budget(config) - charged_rounds, 0)
+        if plan is not None and plan.privacy is not None:
+            # With a fixed noise multiplier, or after rounds with other settings, epsilon can run out first.
+            segment = self._segment(plan, plan.privacy)
+            limits = self.limits(config)
+            rounds_left = bisect.bisect_right(
+                range(1, rounds_left + 1),
+                limits["epsilon"] * (1 + _SLACK),
+                key=lambda rounds: account.after(segment, plan.round, rounds=rounds).epsilon(limits["delta"]),
+            )
+        return schedule.describe_end(config, rounds_left)
 
     def charge_unknown(
         self, rounds: range, *, plan: Plan | None, config: PrivacyConfig | None, dimension: int
     ) -> PrivacyStatement | None:
         """Charge rounds whose records are lost, each in full; return the new privacy statement, if there is one.
+
+        DP may have been turned off since the backup. So only a signed plan or manifest shows that they had noise.
 
         Args:
             rounds: Their numbers.
@@ -166,16 +216,25 @@ class PrivacyBudget:
             return None
         account = self._required_account()
         segment = Segment.of(privacy, dimension, signer=self._signer)
-        for number in rounds:
-            account = account.after(segment, number)
-        self._save(account)
-        return accounting.statement(privacy, account, number=rounds[-1])
+        account = account.after(segment, rounds[0], rounds=len(rounds))
+        if plan is not None and plan.privacy is not None:
+            account = replace(account, coverage=account.coverage.with_noisy_round(plan.round))
+        self._save_charged(account, privacy)
+        return self.statement(rounds[-1])
 
-    def charge_at_least(self, epsilon: float, delta: float) -> None:
-        """Add the cost that a signed manifest states, if the account has less: lost rounds had unknown parameters."""
+    def adopt(self, manifest: Manifest) -> None:
+        """Raise the account to the cost and the number of DP rounds that a signed manifest states, if it has any."""
+        metrics = manifest.metrics
+        spent = metrics.get("epsilon_spent", metrics.get("epsilon"))
+        if spent is None:
+            return
         account = self._required_account()
-        if account.epsilon(delta) < epsilon * (1 - _SLACK):
-            self._save(Account(segments=(*account.segments, accounting.costing(epsilon, delta))))
+        if account.epsilon(metrics["delta"]) < spent * (1 - _SLACK):
+            # The lost rounds had unknown parameters.
+            account = accounting.with_cost(account, spent, metrics["delta"])
+        noisy_rounds = round(metrics.get("rounds_with_privacy", 0))
+        last_round = noisy_rounds + round(metrics.get("rounds_without_privacy", 0))
+        self._save(replace(account, coverage=account.coverage.with_signed_count(noisy_rounds, until=last_round)))
 
     def _segment(self, plan: Plan, privacy: Privacy) -> Segment:
         return Segment.of(privacy, plan.train.noised_coordinates, signer=self._signer)

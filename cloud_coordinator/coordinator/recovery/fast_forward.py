@@ -111,7 +111,7 @@ class Adoption:
             self.context.store.put_document(PLAN, signed)
             self.history.append(record)
             self.executor.handle(events.RoundsSkipped(last))
-            charged = f"; they are charged in full, and epsilon is now {spent.epsilon:.4g}" if spent else ""
+            charged = f"; they are charged in full, and epsilon {spent.epsilon_spent:.4g} is now spent" if spent else ""
             return self._record(reason + charged, first_round=first, last_round=last)
 
     async def adopt(self, source: SourceModel, *, version: int, signed: bytes = b"") -> str:
@@ -136,7 +136,7 @@ class Adoption:
         if manifest is not None:
             # The policy may name the card by the hash of exactly these bytes.
             record = replace(record, card_ref=manifest.card)
-            if "epsilon" in manifest.metrics:
+            if manifest.metrics.keys() & {"epsilon", "epsilon_spent"}:
                 await asyncio.to_thread(accounting.load)
         if before == 1:
             # A new database starts from the configured file, which must not reach the fleet's applications again.
@@ -150,8 +150,7 @@ class Adoption:
             if manifest is not None:
                 # It becomes the previous manifest, so its chunks stay on the broker for one more version.
                 self.publisher.store_manifest(signed)
-                if "epsilon" in manifest.metrics:
-                    self.privacy.charge_at_least(manifest.metrics["epsilon"], manifest.metrics["delta"])
+                self.privacy.adopt(manifest)
             self.registry.add_version(record, releases)
             self.guard.restart(record)
             self.executor.handle(events.ModelStored(record.version))

@@ -12,11 +12,10 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, RESULTS
 from fleetfed.cloud_coordinator.coordinator.round.report import result_of
-from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY, history_row
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message, signer_of
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
 from fleetfed.shared.control import aborts
-from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import KeyId, MessageKind
 from fleetfed.shared.wire.messages import Outcome, RoundEnd
@@ -86,10 +85,6 @@ class RoundArchive:
         stored = self.context.store.document(RESULTS)
         if stored is not None and signer_of(stored) != own:
             self._store_results(own_message(stored, Results)[0], now)
-
-    def promise(self) -> PrivacyStatement | None:
-        """Return the privacy statement after the last DP round, if there was one."""
-        return next(filter(None, (each.privacy for each in self.context.store.rounds(limit=HISTORY))), None)
 
     def _results(self) -> tuple[RoundResult, ...]:
         stored = self.context.store.document(RESULTS)

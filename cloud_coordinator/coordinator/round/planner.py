@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import MeasurementReq
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes.select import Modes
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
@@ -46,6 +47,22 @@ class RoundPlanner:
     modes: Modes
     purposes: Mapping[str, PurposeHandler]
     observers: Sequence[Observer]
+
+    def check_privacy_is_kept(self, config: RoundConfig, *, turns_off: bool = False) -> None:
+        """Reject settings without DP after a private run, unless an operator ``turns_off`` DP or has done so since.
+
+        Raises:
+            PrivacyBudgetError: The settings would end DP unasked.
+            TooOldError: A newer version has written the privacy account.
+        """
+        # A restore or a downgrade can replace the run's settings, and a run that still waits has charged nothing.
+        was_private = self.modes.budget.account().coverage.requires_noise or self.machine.run.config.privacy is not None
+        if was_private and config.privacy is None and not turns_off:
+            raise PrivacyBudgetError(
+                "the last run had differential privacy, but these settings have none. After a round without noise, no "
+                "epsilon covers the model. Repeat the last run's `privacy` settings, or turn DP off with "
+                "`fleetfed round start --set privacy=none` (in Python, privacy=False)."
+            )
 
     def draft(self, config: RoundConfig, request: MeasurementRequested | None, *, number: int, now: int) -> Draft:
         """Return a plan that the fleet's policy allows. Without a ``request``, it is for a training round.

@@ -61,6 +61,7 @@ class Rounds:
         config = instruction.config
         store = self.context.store
         try:
+            self.planner.check_privacy_is_kept(config)
             draft = self.planner.draft(config, instruction.request, number=instruction.number, now=now)
         except RemoteProtocolError as error:
             self.context.rejected.add(error.reason)
@@ -76,6 +77,10 @@ class Rounds:
         message = self.planner.sign(draft, now)
         if message is None:
             return events.OpenRejected(reason=aborts.too_few_selected(plan), passing=True)
+        begins_run = plan.round == self.planner.machine.run.first_round
+        # No operator gets a reply when a run starts automatically.
+        if begins_run and (warning := self.active.modes.budget.schedule_warning(config, plan)):
+            _log.warning("%s", warning)
         record = RoundRecord(
             number=plan.round,
             plan_hash=message.header.hash,

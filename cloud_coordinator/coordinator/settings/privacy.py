@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal, TypeAlias
 
@@ -82,3 +83,9 @@ class DeviceNoise(_Guarantee):
 
 
 PrivacyConfig: TypeAlias = CoordinatorNoise | GatewayNoise | DeviceNoise
+
+
+def turns_privacy_off(overrides: Mapping[str, object]) -> bool:
+    """Return whether a run's settings turn DP off explicitly. TOML has no null, so ``--set`` sends "none"."""
+    privacy = overrides.get("privacy", {})
+    return privacy is None or privacy is False or privacy == "none"

@@ -44,7 +44,7 @@ from fleetfed.shared.wire.update import Usage
 _Positive = Annotated[float, Range(sys.float_info.min, sys.float_info.max)]
 
 PRIVACY: Final = "privacy"
-"""Key of the privacy statement (`accounting.statement`) in a round's report."""
+"""Key of the privacy statement (`Coverage.statement`) in a round's report."""
 PURPOSE: Final = "purpose"
 """Key of the kind of a round's purpose, in its report."""
 STATISTICS: Final = "statistics"
@@ -215,7 +215,7 @@ class RoundRecord:
 
     @property
     def privacy(self) -> PrivacyStatement | None:
-        """The privacy statement after this round; None for a round without differential privacy."""
+        """The privacy statement after this round; None before the first DP round."""
         try:
             return schema.build(PrivacyStatement, self.report[PRIVACY]) if PRIVACY in self.report else None
         except schema.SchemaError as error:
@@ -223,9 +223,18 @@ class RoundRecord:
 
     @property
     def privacy_cost(self) -> dict[str, float]:
-        """The privacy cost of all rounds up to this one; empty for a round without differential privacy."""
-        promise = self.privacy
-        return {} if promise is None else {"epsilon": promise.epsilon, "delta": promise.delta}
+        """The privacy cost of all rounds up to this one. It has an ``epsilon`` only if they all had noise."""
+        statement = self.privacy
+        if statement is None:
+            return {}
+        # A restored coordinator reads both counts from the fleet's manifest.
+        cost = {"delta": statement.delta, "rounds_with_privacy": float(statement.rounds)}
+        if statement.epsilon is None:
+            cost["epsilon_spent"] = statement.epsilon_spent
+            cost["rounds_without_privacy"] = float(statement.rounds_without_privacy)
+        else:
+            cost["epsilon"] = statement.epsilon
+        return cost
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -387,6 +387,8 @@ class DivergenceGuard:
         again = f" for the {_ordinal(state.stops + 1)} time in a row" if state.stops else ""
         names = changed(state.good, values)
         overrides = overrides_of(to_table(config), self._defaults)
+        if config.privacy is None and self._defaults.get("privacy"):
+            overrides["privacy"] = "none"
         if names:
             advice = _blame_settings(names, state.good, values, overrides)
         else:

@@ -67,6 +67,23 @@ def test_dp_rounds_spend_epsilon_until_device_budgets_are_exhausted() -> None:
         run(1, result, privacy=privacy)
 
 
+def test_private_run_continues_without_noise_only_if_privacy_is_turned_off() -> None:
+    private = run(1, privacy={"noise_multiplier": 5.0, "clip": 0.1})
+    with pytest.raises(ConfigError, match="privacy=False"):
+        run(1, private)
+    continued = run(1, run(1, private, privacy=False))
+    assert [row["epsilon"] for row in continued.history[1:]] == [None, None]
+
+
+def test_private_run_after_a_round_without_noise_states_only_its_spending() -> None:
+    privacy = {"noise_multiplier": 5.0, "clip": 0.1}
+    mixed = run(1, run(1), privacy=privacy)
+    assert mixed.history[-1]["epsilon"] is None
+    assert mixed.history[-1]["epsilon_spent"] > 0
+    with pytest.raises(ConfigError, match="cannot be continued"):
+        run(1, mixed, privacy=privacy)
+
+
 async def test_recorded_rounds_returns_coordinator_plans_and_contributors(world: World, north: ScriptedGateway) -> None:
     hashes = []
     await world.ask(Command.ROUND_START, rounds=3)

@@ -49,8 +49,10 @@ async function perform(button, command, given, done) {
   // Not disabled: that would take the focus from who works with the keyboard.
   button.ariaBusy = "true";
   try {
-    await request("/command", { method: "POST", body: JSON.stringify({ command, arguments: given }) });
-    say(done);
+    const body = JSON.stringify({ command, arguments: given });
+    const answer = await request("/command", { method: "POST", body });
+    const { warnings = [] } = await answer.json();
+    say([done, ...warnings.map((warning) => `Warning: ${warning}.`)].join(" "));
     await update();
   } catch (error) {
     say(error.message);

@@ -68,12 +68,14 @@ function bytesFigure() {
 function privacyFigure() {
   const { aggregation, privacy } = shown.settings;
   const mode = aggregation?.mode;
+  // Before the first private round nothing is spent.
+  const { epsilon_spent: epsilon = 0, delta = privacy?.delta, rounds_without_privacy: uncovered } = shown.privacy;
+  if (privacy && uncovered) {
+    return figure("Privacy", "No ε for the model", `${plural(uncovered, "round")} had no noise`, threatModel());
+  }
   if (privacy) {
-    // Before the first private round nothing is spent; rounds without noise have no number.
-    const { epsilon = 0, delta = privacy.delta, rounds_without_privacy: without } = shown.privacy;
     const spent = epsilon === null ? "∞" : epsilon.toFixed(2);
-    const others = without ? `; ${plural(without, "round")} had no noise` : "";
-    return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}${others}`, threatModel());
+    return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}`, threatModel());
   }
   const readers = {
     secure: ["Masked", "but whoever runs both gateway and coordinator can read them.", threatModel()],

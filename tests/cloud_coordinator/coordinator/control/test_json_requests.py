@@ -133,3 +133,10 @@ async def test_a_request_starts_a_given_number_of_rounds(world: World) -> None:
     await allow(world)
     assert (await send(world, START | {"rounds": 3}))["result"]["rounds"] == 3
     assert read_log(world.config.state / LOG).entries[-1].about["rounds"] == 3
+
+
+async def test_json_start_cannot_replace_a_private_run_by_one_without_noise(world: World) -> None:
+    await allow(world)
+    assert not (await world.ask("round.start", privacy={"participations": 10})).error
+    assert (await send(world, START))["error"] == "privacy_budget"
+    assert world.coordinator.machine.run.config.privacy is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
@@ -40,6 +41,43 @@ async def test_lost_rounds_are_fully_charged_to_the_privacy_budget(start: Start,
     await restored.coordinator.adoption.adopt(source, version=5, signed=signed)
     spent, charged = (each.coordinator.privacy.account().epsilon(1e-5) for each in (fleet, restored))
     assert 0 < spent <= charged < 1.01 * spent
+
+
+async def catch_up(restored: World, fleet: World, order: tuple[Broadcast, ...]) -> None:
+    shutil.copytree(fleet.config.state / "blobs", restored.config.state / "blobs", dirs_exist_ok=True)
+    manifest = fleet.manifest()
+    for what in order:
+        if what is Broadcast.PLAN:
+            await returns(restored, what, retained(fleet, what))
+        else:
+            source = assemble(manifest, restored.coordinator.context.blobs)
+            await restored.coordinator.adoption.adopt(source, version=manifest.version, signed=retained(fleet, what))
+
+
+@pytest.mark.parametrize("order", [(Broadcast.PLAN, Broadcast.MODEL), (Broadcast.MODEL, Broadcast.PLAN)])
+@pytest.mark.parametrize(("settings", "uncovered"), [({"rounds": 1}, 0), ({}, 0), ({"privacy": False}, 2)])
+async def test_restored_coordinator_counts_the_lost_rounds_without_noise(
+    start: Start, order: tuple[Broadcast, ...], settings: dict[str, Any], uncovered: int
+) -> None:
+    fleet = start("fleet", rounds=replace(private(), rounds=2))
+    await train(fleet, 2)
+    await fleet.ask(Command.ROUND_START, **settings)
+    await train(fleet, 1)
+    restored = start("restored", rounds=private(), autostart=False)
+    await catch_up(restored, fleet, order)
+    statement = (await restored.ask(Command.ROUND_STATUS)).result["privacy"]
+    assert statement["rounds_without_privacy"] == uncovered
+    assert statement["rounds"] == fleet.coordinator.machine.last_round - uncovered
+    assert (statement["epsilon"] is None) == bool(uncovered)
+
+
+async def test_backup_from_before_a_private_run_opens_no_round_without_noise(start: Start) -> None:
+    fleet = start("fleet", rounds=replace(private(), rounds=2))
+    await train(fleet, 2)
+    restored = start("restored", autostart=False)
+    await catch_up(restored, fleet, (Broadcast.PLAN, Broadcast.MODEL))
+    for command in (Command.ROUND_START, Command.ROUND_RESUME, Command.ROUND_EVALUATE):
+        assert "privacy=none" in (await restored.ask(command)).detail
 
 
 @pytest.mark.slow
