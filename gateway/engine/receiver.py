@@ -27,7 +27,7 @@ from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.trust.waiting import PendingBroadcasts
+from fleetfed.shared.trust.waiting import PendingBroadcasts, with_unverified
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import Assembler, parse_chunk, parse_inquiry
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, decode_signed, parse_header
@@ -132,7 +132,7 @@ class GatewayReceiver:
         self._on_telemetry = on_telemetry
         self._on_trust_metadata = on_trust_metadata
         self._waiting_broadcasts = PendingBroadcasts()
-        self._quarantine = b""
+        self._quarantine_lists: list[bytes] = []
         self._verifier = verifier
         self._machine = machine
         self._executor = executor
@@ -189,7 +189,8 @@ class GatewayReceiver:
                 if isinstance(where, MemberTopic):
                     self._receive_from_member(where, payload, live=live)
             elif where.site == self._upstream.site:
-                if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
+                # An empty payload is unsigned, so it must not replace a waiting broadcast.
+                if payload and isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
                     with self._waiting_broadcasts.defer_if_premature(topic, payload), self._unknown.reading(where.what):
                         self._receive_from_upstream(where, payload, live=live)
                 else:
@@ -492,7 +493,7 @@ class GatewayReceiver:
                 self._on_event(ev.UpstreamResultsArrived(results=results))
             case BroadcastTopic(what=Broadcast.QUARANTINE) if payload:
                 # It is verified with the plan that names it.
-                self._quarantine = payload
+                self._quarantine_lists = with_unverified(self._quarantine_lists, payload)
                 self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
                 self._plan(payload)
@@ -536,7 +537,8 @@ class GatewayReceiver:
         self._unknown.require(Broadcast.TRUST, Broadcast.REVOKED)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
-        if not is_quarantine_of(plan, self._quarantine):
+        quarantined = self._quarantined_by(plan)
+        if quarantined is None:
             _log.info("round %d is waiting for its quarantine list from upstream", plan.round)
             self._waiting_broadcasts.keep(self._upstream.broadcast(Broadcast.PLAN), payload)
             return
@@ -546,9 +548,20 @@ class GatewayReceiver:
                 hash=header.hash,
                 raw=payload,
                 signer=header.fields.sender,
-                quarantined=quarantined_by(plan, self._quarantine),
+                quarantined=quarantined,
             )
         )
+
+    def _quarantined_by(self, plan: Plan) -> frozenset[str] | None:
+        """Return the devices that a verified plan leaves out, or None if its list has not arrived."""
+        if not plan.eligibility.quarantine:
+            return frozenset()
+        for index, encoded in enumerate(self._quarantine_lists):
+            if is_quarantine_of(plan, encoded):
+                # Earlier lists are outdated, but a later one may belong to the next plan.
+                del self._quarantine_lists[:index]
+                return quarantined_by(plan, encoded)
+        return None
 
     def _node(self, presence: Presence, *, live: bool) -> None:
         self.node = presence

@@ -164,7 +164,7 @@ class MessageReassembler:
         """
         sender = self._senders[member]
         try:
-            sender.certificate = self._verifier.header(header, kind=self._kind, now=sender.touched, sender=member)
+            certificate = self._verifier.header(header, kind=self._kind, now=sender.touched, sender=member)
         except RemoteProtocolError as error:
             if error.reason is not RejectReason.EXPIRED:
                 raise
@@ -177,10 +177,12 @@ class MessageReassembler:
                 raise _RepeatedError(header) from error
             raise RemoteProtocolError(RejectReason.LATE, "the message is for a round that has ended") from error
         sender.rejected = header
-        if not self._admit(header, sender.certificate, sender.touched):
+        if not self._admit(header, certificate, sender.touched):
             raise _RepeatedError(header)
         if not reserved:
-            self._make_room(header.message_size, sender.touched)
+            # The new message replaces the sender's incomplete one.
+            self._make_room(header.message_size - sender.assembler.reserved, sender.touched)
+        sender.certificate = certificate
         sender.rejected = None
 
     def _make_room(self, size: int, now: int) -> None:

@@ -11,7 +11,7 @@ from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.devices import DeviceList
-from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind
+from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind, check_body, parse_header
 from fleetfed.shared.wire.messages import DeviceCount, Need, Presence
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.topics import MemberTopic
@@ -73,6 +73,14 @@ class SiteServer:
             )
         self._check_order(topic, header.fields)
         return count, certificate
+
+    def check_device_list(self, topic: MemberTopic, payload: bytes) -> HeaderFields:
+        """Verify that a device list is the gateway's latest, without the cost of decoding it. Return its header."""
+        header = parse_header(payload)
+        self._verifier.header(header, kind=MessageKind.DEVICES, now=self._clock(), sender=topic.member)
+        check_body(header.fields, memoryview(payload)[header.size :])
+        self._check_order(topic, header.fields)
+        return header.fields
 
     def device_list(self, topic: MemberTopic, payload: bytes) -> DeviceList:
         """Return a gateway's device list."""

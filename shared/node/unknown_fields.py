@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from fleetfed.shared.errors import TooOldError
+from fleetfed.shared.errors import RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.topics import Broadcast
 
@@ -31,13 +31,18 @@ class UnknownFields:
     @contextmanager
     def reading(self, source: str) -> Iterator[None]:
         """Read a source's latest message inside, and record a `TooOldError` before it propagates."""
-        self.forget(source)
+        before = self._found.pop(source, None)
         try:
             yield
         except TooOldError as error:
             # A setting of the policy lasts as long as the policy, whichever message it caused to be rejected.
             if error.unknown != self._verifier.too_old:
                 self.record(source, error.unknown)
+            raise
+        except RemoteProtocolError:
+            # A rejected message does not replace the one that was not understood.
+            if before is not None:
+                self._found[source] = before
             raise
 
     def record(self, source: str, unknown: str) -> None:

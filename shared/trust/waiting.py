@@ -1,7 +1,8 @@
 """Hold broadcasts until the trust metadata or revocation list that they depend on arrives.
 
 Brokers deliver different topics in any order. A member that lost its state or slept long may lack what its first
-message depends on. Such a message waits, one per topic, and is verified again when a prerequisite arrives.
+message depends on. Such a message waits, and is verified again when a prerequisite arrives. A message with a verified
+signature replaces those that wait on its topic. One whose signer is not trusted yet waits behind them.
 
 The prerequisite may also have been missed. A broker cluster can fail to deliver a retained message that is
 published while a client subscribes (https://github.com/vernemq/vernemq/issues/2251). So the member subscribes again,
@@ -10,6 +11,7 @@ once for each rejected message. No I/O.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -17,17 +19,20 @@ from typing import Final
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.wire.topics import Broadcast
 
-RETRYABLE: Final = frozenset(
-    {
-        RejectReason.BAD_CERTIFICATE,
-        RejectReason.BELOW_POLICY,
-        RejectReason.EXPIRED_CERTIFICATE,
-        RejectReason.STALE_TRUST,
-        RejectReason.WRONG_ROLE,
-    }
+_SIGNATURE_UNCHECKED: Final = frozenset(
+    {RejectReason.BAD_CERTIFICATE, RejectReason.EXPIRED_CERTIFICATE, RejectReason.WRONG_ROLE}
 )
+RETRYABLE: Final = _SIGNATURE_UNCHECKED | {RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST}
 """Reasons for a rejection that newer metadata may remove: it names authorities, coordinators and the policy, and its
 time of issue sets a clock that is behind."""
+MAX_MESSAGES_PER_TOPIC: Final = 4
+
+
+def with_unverified(waiting: list[bytes], payload: bytes) -> list[bytes]:
+    """Return a topic's waiting messages with one that cannot be verified yet. At the limit, it replaces the last."""
+    if waiting[-1:] == [payload]:
+        return waiting
+    return [*waiting[: MAX_MESSAGES_PER_TOPIC - 1], payload]
 
 
 class PendingBroadcasts:
@@ -39,29 +44,34 @@ class PendingBroadcasts:
 
     def __init__(self, revocations: Broadcast = Broadcast.REVOKED) -> None:
         self._revocations = revocations
-        self._rejected: dict[str, int] = {}
+        self._rejected: dict[str, deque[int]] = {}
         self._missing: set[Broadcast] = set()
-        self._messages: dict[str, bytes] = {}
+        self._messages: dict[str, list[bytes]] = {}
         self._changed = False
 
     @contextmanager
     def defer_if_premature(self, topic: str, payload: bytes) -> Iterator[None]:
         """Verify a topic's latest message inside; if it needs newer metadata, it is kept for another attempt."""
-        self._messages.pop(topic, None)
+        waiting = self._messages.pop(topic, [])
         try:
             yield
         except RemoteProtocolError as error:
-            # The owners may withdraw a setting that this version does not know.
-            if error.reason in RETRYABLE or isinstance(error, TooOldError):
+            if error.reason in _SIGNATURE_UNCHECKED:
+                self._messages[topic] = with_unverified(waiting, payload)
+            elif error.reason in RETRYABLE or isinstance(error, TooOldError):
+                # The owners may also withdraw a setting that this version does not know.
                 self.keep(topic, payload)
+            else:
+                self._messages[topic] = waiting
             self.rejected(topic, payload, error.reason)
             raise
 
     def rejected(self, topic: str, payload: bytes, reason: RejectReason | None) -> None:
         """Record which prerequisites could lift a rejection, so that `take_missing` returns them."""
         # A refetched prerequisite can cause the same rejection again, which must not start a loop.
-        if reason in RETRYABLE and self._rejected.get(topic) != hash(payload):
-            self._rejected[topic] = hash(payload)
+        seen = self._rejected.setdefault(topic, deque(maxlen=MAX_MESSAGES_PER_TOPIC))
+        if reason in RETRYABLE and hash(payload) not in seen:
+            seen.append(hash(payload))
             self._missing.add(Broadcast.TRUST)
             if reason is RejectReason.STALE_TRUST:
                 self._missing.add(self._revocations)
@@ -73,8 +83,8 @@ class PendingBroadcasts:
         return sorted(missing)
 
     def keep(self, topic: str, payload: bytes) -> None:
-        """Hold a message, replacing the previous one on its topic."""
-        self._messages[topic] = payload
+        """Hold a message whose signature is verified, replacing the others on its topic."""
+        self._messages[topic] = [payload]
 
     def prerequisite_arrived(self) -> None:
         """Record that metadata or a revocation list was accepted, so that `ready` returns the waiting messages."""
@@ -87,4 +97,4 @@ class PendingBroadcasts:
         self._changed = False
         messages = self._messages
         self._messages = {}
-        return list(messages.items())
+        return [(topic, payload) for topic, waiting in messages.items() for payload in waiting]

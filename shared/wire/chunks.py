@@ -115,7 +115,7 @@ def continues_message(payload: bytes) -> bool:
 class Assembler:
     """Reassembles one sender's chunks, one message at a time.
 
-    A sender that starts another message abandons the one before. Chunks may repeat; a chunk of a message whose
+    Only another admitted message replaces the one in progress. Chunks may repeat; a chunk of a message whose
     chunk 0 was not admitted is ignored, because the sender asks what is missing until it has its receipt.
 
     Args:
@@ -154,26 +154,21 @@ class Assembler:
         assembler holds nothing.
 
         Raises:
-            RemoteProtocolError: the chunk or its header is rejected; the message in progress is forgotten.
+            RemoteProtocolError: the chunk or its header is rejected. The message in progress stays.
         """
-        try:
-            chunk = parse_chunk(frame)
-            if chunk.count == 1 and chunk.message_id != self._message_id:
-                # The message is complete, so no memory needs to be reserved.
-                header = self._admitted(chunk)
-                return header, chunk.data[header.size :]
-            if chunk.index == 0 and chunk.message_id != self._message_id:
-                self._begin(chunk)
-            if chunk.message_id != self._message_id or self._header is None:
-                return None
-            return self._place(chunk)
-        except RemoteProtocolError:
-            self.clear()
-            raise
+        chunk = parse_chunk(frame)
+        if chunk.count == 1 and chunk.message_id != self._message_id:
+            # The message is complete, so no memory needs to be reserved.
+            header = self._admitted(chunk)
+            return header, chunk.data[header.size :]
+        if chunk.index == 0 and chunk.message_id != self._message_id:
+            self._begin(chunk)
+        if chunk.message_id != self._message_id or self._header is None:
+            return None
+        return self._place(chunk)
 
     def _admitted(self, chunk: Chunk) -> SignedHeader:
-        """Return the header in chunk 0, once it was admitted."""
-        self.clear()
+        """Admit the header in chunk 0 and return it. Only then is the message in progress dropped."""
         header = parse_header(chunk.data)
         if header.fields.message_id != chunk.message_id:
             raise RemoteProtocolError(RejectReason.MALFORMED, "the chunk and the header belong to different messages")
@@ -184,6 +179,7 @@ class Assembler:
             detail = f"the message has {chunk.size - header.message_size} more bytes than its header declares"
             raise RemoteProtocolError(RejectReason.MALFORMED, detail)
         self._admit(header)
+        self.clear()
         return header
 
     def _begin(self, chunk: Chunk) -> None:
@@ -202,6 +198,9 @@ class Assembler:
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, f"chunk {chunk.index} is inconsistent with the message's size or chunk count"
             )
+        if chunk.index not in self._missing:
+            # A single chunk cannot be verified, so it must not overwrite another.
+            return None
         self._buffer[start : start + expected] = chunk.data
         self._missing.discard(chunk.index)
         if self._missing:

@@ -39,7 +39,7 @@ from fleetfed.shared.node.reassembler import (
 from fleetfed.shared.node.site import SiteServer
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, SignedHeader, decode_signed, parse_header
+from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, SignedHeader, decode_signed
 from fleetfed.shared.wire.messages import MemberState, Presence, Reveal
 from fleetfed.shared.wire.topics import CLOUD_SITE, Direction, MemberKind, MemberTopic, Verb, parse
 
@@ -55,8 +55,6 @@ _THREAD_FROM_BYTES: Final = 256 * limits.KIB
 """Size of a body in bytes from which it is decoded in a thread."""
 _LONG_LIST: Final = 16 * limits.KIB
 """Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
-_MAX_LISTS: Final = 1000
-"""At most this many gateways have lists waiting. Further lists are read at once, which slows down their senders."""
 _BUDGET: Final = 4096 * limits.KIB * limits.KIB
 """Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
 
@@ -95,8 +93,7 @@ class CoordinatorReceiver:
 
     def __post_init__(self) -> None:
         self._in_progress: dict[tuple[str, Verb], _InProgress] = {}
-        # At most two lists of a gateway wait: the one with the highest sequence number, then the last to arrive.
-        self._lists: dict[MemberTopic, list[bytes]] = {}
+        self._lists: dict[MemberTopic, bytes] = {}
         self._stopped = False
         self._reassemblers = {
             verb: MessageReassembler(
@@ -219,29 +216,24 @@ class CoordinatorReceiver:
             self.membership.update()
 
     def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
-        fields = parse_header(payload).fields
-        waiting = self._lists.get(topic)
-        if waiting and fields.sequence < parse_header(waiting[0]).fields.sequence:
-            # A redelivered list must not displace a later one. Only verified lists can be ordered, so both wait.
-            self._lists[topic] = [waiting[0], payload]
-            return
+        fields = self._server.check_device_list(topic, payload)
         # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
-        if fields.raw_size < _LONG_LIST or len(self._lists) >= _MAX_LISTS:
+        if fields.raw_size < _LONG_LIST:
             self._lists.pop(topic, None)
             self._read_list(topic, payload)
             return
         if not self._lists:
             self.executor.background.spawn(self._read_lists())
-        self._lists[topic] = [payload]
+        self._lists[topic] = payload
 
     async def _read_lists(self) -> None:
         while self._lists:
             topic = next(iter(self._lists))
-            for payload in self._lists.pop(topic):
-                try:
-                    self._read_list(topic, payload)
-                except RemoteProtocolError as error:
-                    self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
+            try:
+                # This verifies the list again, because its gateway may have been revoked while it waited.
+                self._read_list(topic, self._lists.pop(topic))
+            except RemoteProtocolError as error:
+                self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
             if self._lists:
                 # A command takes several turns of the event loop.
                 await asyncio.sleep(0.005)

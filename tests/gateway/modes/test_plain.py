@@ -138,6 +138,25 @@ async def test_a_plan_waits_for_the_quarantine_list_that_it_names(gateway: Gatew
     assert gateway.round().devices.expected() == {"d-0"}
 
 
+async def test_forged_quarantine_lists_do_not_displace_the_one_in_use(gateway: GatewayHarness) -> None:
+    for number in range(1, 6):
+        plan, _ = open_without(gateway, f"d-{number}", round=number)
+        await gateway.quiet()
+    for number in range(10):
+        gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.QUARANTINE), b"forged %d" % number)
+    gateway.open_round(6, eligibility=plan.eligibility)
+    assert gateway.machine.last_round == 6
+
+
+@pytest.mark.parametrize("forged", [b"", b"garbage"])
+async def test_unsigned_payload_does_not_displace_a_waiting_plan(gateway: GatewayHarness, forged: bytes) -> None:
+    listed = encode_quarantine(("d-1",))
+    gateway.open_round(eligibility=Eligibility(quarantine=quarantine_digest(listed)))
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.PLAN), forged)
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.QUARANTINE), listed)
+    assert gateway.machine.last_round == 1
+
+
 async def test_plan_size_is_independent_of_the_quarantine_list_length(gateway: GatewayHarness) -> None:
     gateway.present("d-0")
     for number, count in ((1, 1), (2, 1000)):

@@ -108,3 +108,26 @@ def test_inquiry_reports_progress_without_disrupting_reassembly(site: Site) -> N
     assert site.reassembler.feed("d-1", inquiry(old.encode()), T0) == RepeatedMessage(old.header)
     assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.header, CHUNK_DATA)
     assert isinstance(site.feed("d-1", new, 1), CompleteMessage)
+
+
+@pytest.mark.parametrize("forgery", ["garbage", "short", "long", "changed copy"])
+def test_unverified_chunk_leaves_the_message_in_progress_intact(site: Site, forgery: str) -> None:
+    real = site.message("d-1")
+    short = site.message("d-2", size=10)
+    long = site.message("d-2")
+    frames = {
+        "garbage": b"garbage",
+        "short": split(short.id, short.encode())[0],
+        "long": split(long.id, long.encode())[0],
+        "changed copy": split(real.id, bytes(len(real.encode())))[1],
+    }
+    site.feed("d-1", real, 0, 1)
+    site.reassembler.feed("d-1", frames[forgery], T0)
+    complete = site.feed("d-1", real, 2)
+    assert isinstance(complete, CompleteMessage)
+    assert bytes(complete.body) == real.body
+
+
+def test_next_message_of_a_member_takes_the_room_of_its_incomplete_one(site: Site) -> None:
+    site.feed("d-1", site.message("d-1"), 0)
+    assert isinstance(site.feed("d-1", site.message("d-1")), CompleteMessage)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fleetfed.shared.errors import TooOldError
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.trust.waiting import PendingBroadcasts
@@ -34,3 +34,11 @@ def test_withdrawn_policy_setting_unblocks_and_its_rejected_message_is_read_agai
     verifier.install(Trust())
     waiting.prerequisite_arrived()
     assert (unknown.reported, waiting.ready()) == ("", [("plan", b"1")])
+
+
+def test_forged_message_does_not_lift_the_block_of_an_unknown_field() -> None:
+    unknown = UnknownFields(Verifier("fleet", bytes(32)))
+    unknown.record(Broadcast.REVOKED, "limit")
+    with pytest.raises(RemoteProtocolError), unknown.reading(Broadcast.REVOKED):
+        raise RemoteProtocolError(RejectReason.BAD_SIGNATURE)
+    assert unknown.blocking == "limit"

@@ -76,3 +76,30 @@ def test_alternating_rejections_on_two_topics_fetch_prerequisites_only_once() ->
         reject(waiting, "model", b"1", RejectReason.WRONG_ROLE)
         reject(waiting, "plan", b"6", RejectReason.WRONG_ROLE)
         assert waiting.take_missing() == missing
+
+
+@pytest.mark.parametrize("real", [RejectReason.STALE_TRUST, RejectReason.WRONG_ROLE])
+@pytest.mark.parametrize(
+    ("forged", "kept"), [(RejectReason.BAD_SIGNATURE, []), (RejectReason.BAD_CERTIFICATE, [b"0", b"1", b"9"])]
+)
+def test_unverified_messages_do_not_displace_a_deferred_one(
+    real: RejectReason, forged: RejectReason, kept: list[bytes]
+) -> None:
+    waiting = PendingBroadcasts()
+    reject(waiting, "plan", b"real", real)
+    for number in range(10):
+        reject(waiting, "plan", b"%d" % number, forged)
+    waiting.prerequisite_arrived()
+    assert [payload for _, payload in waiting.ready()] == [b"real", *kept]
+
+
+def test_redelivered_unverified_messages_wait_and_fetch_prerequisites_only_once() -> None:
+    waiting = PendingBroadcasts()
+    for payload in (b"6", b"7", b"7"):
+        reject(waiting, "plan", payload, RejectReason.WRONG_ROLE)
+    waiting.take_missing()
+    waiting.prerequisite_arrived()
+    retried = waiting.ready()
+    for topic, payload in retried:
+        reject(waiting, topic, payload, RejectReason.WRONG_ROLE)
+    assert (len(retried), waiting.take_missing()) == (2, [])

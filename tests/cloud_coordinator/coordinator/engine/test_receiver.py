@@ -251,7 +251,7 @@ async def test_redelivered_device_list_does_not_displace_a_deferred_later_one(ro
     assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
 
 
-async def test_long_device_lists_in_reverse_order_are_deferred_and_only_two_are_read(round_: Open) -> None:
+async def test_long_device_lists_in_reverse_order_are_deferred_and_only_one_is_read(round_: Open) -> None:
     world = round_.world
     before = world.coordinator.fleet.lists.get("north")
     lists = [
@@ -263,4 +263,19 @@ async def test_long_device_lists_in_reverse_order_are_deferred_and_only_two_are_
     assert world.coordinator.fleet.lists.get("north") is before
     await world.settle()
     assert len(world.coordinator.fleet.lists["north"].devices) == 2000
-    assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
+    assert world.coordinator.context.rejected.snapshot() == {"replayed": 4}
+
+
+@pytest.mark.parametrize("devices", [1, 1900])
+@pytest.mark.parametrize("signer", ["north", "south"])
+async def test_forged_device_list_does_not_displace_a_deferred_one(round_: Open, signer: str, devices: int) -> None:
+    world = round_.world
+    real = ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(2000)]).listed(now=world.clock.now)
+    forged = ScriptedGateway(world.fleet, signer, [f"d{i}" for i in range(devices)]).listed(now=world.clock.now)
+    if signer == "north":
+        forged = forged[:-1] + bytes([forged[-1] ^ 1])
+    for listed in (real, forged):
+        await world.inbox.message(world.topics.up(MemberKind.GATEWAY, "north", Verb.DEVICES), listed)
+    await world.settle()
+    assert len(world.coordinator.fleet.lists["north"].devices) == 2000
+    assert sum(world.coordinator.context.rejected.snapshot().values()) == 1
