@@ -67,6 +67,7 @@ BENCHMARKS: Final = (
     Benchmark("reliability.standby", "--kills 3"),
     Benchmark("reliability.timers", "--rounds 2", needs_systemd=True),
     Benchmark("reliability.wear", "--minutes 2"),
+    Benchmark("security.canary_audit"),
     Benchmark("security.secure_aggregation", "--devices 100"),
     Benchmark("traffic.idle", "--keepalive 3 --pings 21"),
     Benchmark("traffic.link_bytes", "--devices 5 --gateways 1 --rounds 8"),

@@ -17,6 +17,7 @@ from fleetfed.shared.wire.privacy import Mechanism
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.privacy.planner import BudgetRow, Prediction
+    from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
 
 _FIRST = ("mechanism", "epsilon", "delta", "noise_multiplier")
 _APART = frozenset({"adversaries", "warnings"})
@@ -84,7 +85,7 @@ def privacy() -> None:
     "--model",
     "model",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Model file whose size to plan for. Its .card must be in the same directory.",
+    help="Model file to plan for. Its .card must be in the same directory.",
 )
 @click.option(
     "--parameters",
@@ -92,7 +93,11 @@ def privacy() -> None:
     help=f"Number of model parameters, if there is no card.  [default: {_PARAMETERS}, as in the digits model]",
 )
 @click.option(
-    "--clip", type=click.FloatRange(1e-6, 1e6), default=1.0, show_default=True, help="Maximum L2 norm of an update."
+    "--clip",
+    type=click.FloatRange(1e-6, 1e6),
+    default=1.0,
+    show_default=True,
+    help="Maximum L2 norm of an update. Rounds lower it if the model does not tolerate its noise.",
 )
 @click.option(
     "--resolution",
@@ -132,7 +137,7 @@ def plan(
         PrivacyConfig,
     )
 
-    size, tensors = _size(model, parameters)
+    size, tensors, tolerance = _read_model(model, parameters)
     fleet = planner.PlannedFleet(
         devices=devices, cohort=cohort, rounds=rounds, parameters=size, tensors=tensors, sites=sites
     )
@@ -151,7 +156,7 @@ def plan(
         clip=clip,
         resolution=resolution,
     )
-    found = planner.plan(config, fleet)
+    found = planner.plan(config, fleet, tolerance)
     budgets = planner.compare(config, fleet)
     if as_json:
         output.print_json({**found, "budgets": budgets})
@@ -159,13 +164,15 @@ def plan(
         _show(found, budgets)
 
 
-def _size(model: Path | None, parameters: int | None) -> tuple[int, int]:
+def _read_model(model: Path | None, parameters: int | None) -> tuple[int, int, NoiseTolerance | None]:
+    """Return the numbers of parameters and tensors, and the noise that the model tolerates if there is a file."""
     if model is None:
-        return parameters or _PARAMETERS, 6
-    from fleetfed.shared.model.card import ModelCard
+        return parameters or _PARAMETERS, 6, None
+    from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
+    from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
-    card = ModelCard.decode(model.with_suffix(".card").read_bytes())
-    return card.parameters, len(card.tensors)
+    source = read_model(model, model.with_suffix(".card"))
+    return source.card.parameters, len(source.card.tensors), NoiseTolerance.of(source.file, source.card)
 
 
 def _show(found: Prediction, budgets: list[BudgetRow]) -> None:

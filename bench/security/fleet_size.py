@@ -1,61 +1,77 @@
-"""What accuracy a privacy budget leaves to fleets of different sizes, and how well a small simulation forecasts it.
+"""What F1 a privacy budget leaves to fleets of different sizes, from scratch and from a working model.
 
-This simulates the digits model on MNIST, averaged to 8 x 8 pixels. Each device has 30 examples and takes part in all 30
-rounds. The gateway adds noise for epsilon 8. A forecast simulates only 50 devices, and scales the noise down so that
-each weight gets as much as in the larger fleet. The seed does not determine the noise, so results vary.
+Each device has heartbeats of one patient, and the score is the F1 for ventricular beats of 21 other patients. A run has
+30 rounds, the DP settings of the guide, and otherwise the defaults. The working model is the result without DP.
+The seed does not determine the noise, so results vary.
 
-    python -m bench.security.fleet_size mnist.npz --devices 50 200
+`--fixed-clip` adds the same runs without the limit on the noise. They show what the limit prevents, and what it costs.
+
+    python -m bench.security.fleet_size beats.npz
+    python -m bench.security.fleet_size beats.npz --devices 50 --epsilons 8 --starts untrained --fixed-clip
 """
 
 from __future__ import annotations
 
+import argparse
+import math
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
+from unittest import mock
 
-from bench.support import mnist
-from fleetfed import partition, simulate
-from fleetfed.cloud_coordinator.coordinator.privacy import planner
-from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
+from bench.support.heartbeats import Heartbeats, untrained_model
+from fleetfed import Run, simulate
 
 ROUNDS: Final = 30
-EXAMPLES: Final = 30
-STAND_INS: Final = 50
-CLIP: Final = 0.5
-PARAMETERS: Final = 6_090
+CLIP: Final = 0.8
+STARTS: Final = ("untrained", "working")
+NOISE_LIMIT: Final = "fleetfed.cloud_coordinator.coordinator.training.noise.NoiseTolerance.largest_clip"
+
+
+def measure_fleet(beats: Heartbeats, devices: int, options: argparse.Namespace) -> None:
+    """Print the rows of one fleet size."""
+
+    def train(title: str, models: Sequence[Run], **settings: Any) -> list[Run]:
+        settings |= {"learning_rate": options.lr, "workers": 1, "progress": False, "allow_low_score": True}
+        runs = []
+        for seed, model in enumerate(models, start=1):
+            runs.append(simulate(model, beats.devices(devices, seed), ROUNDS, seed=seed, **settings))
+        scores = [beats.model_f1(run) for run in runs]
+        by_seed = " ".join(f"{score:.0f}" for score in scores)
+        print(f"{devices:7}  {title:<36}{fmean(scores):5.1f}  {by_seed}", flush=True)
+        return runs
+
+    models = {"untrained": [untrained_model(seed) for seed in range(1, options.seeds + 1)]}
+    if "working" in options.starts:
+        models["working"] = train("no DP", models["untrained"])
+    for start in options.starts:
+        for epsilon in options.epsilons:
+            privacy = {"epsilon": epsilon, "participations": ROUNDS, "clip": CLIP}
+            title = f"{start}, epsilon {epsilon:g}"
+            train(title, models[start], privacy=privacy)
+            if options.fixed_clip:
+                with mock.patch(NOISE_LIMIT, return_value=math.inf):
+                    train(f"{title}, fixed clip", models[start], privacy=privacy)
 
 
 def main() -> None:
-    parser = mnist.parser(__doc__)
-    parser.add_argument("--devices", nargs="+", type=int, default=[50, 200])
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("beats", type=Path, help="beats.npz, as bench/README.md describes it")
+    parser.add_argument("--devices", nargs="+", type=int, default=[10, 50, 300])
+    parser.add_argument("--epsilons", nargs="+", type=float, default=[2, 8])
+    parser.add_argument("--starts", nargs="+", choices=STARTS, default=STARTS)
+    parser.add_argument("--seeds", type=int, default=5, help="the number of runs for each row")
+    parser.add_argument("--lr", type=float, help="the devices' learning rate")
+    parser.add_argument("--fixed-clip", action="store_true", help="also run without the limit on the noise")
     options = parser.parse_args()
-    training, test = (mnist.load(options.mnist, part, small=True) for part in ("train", "test"))
-
-    def accuracy(count: int, **noise: float) -> float:
-        size = count * EXAMPLES
-        privacy = {"mechanism": "gateways", "participations": ROUNDS, "clip": CLIP, **noise}
-        settings: dict[str, Any] = {"privacy": privacy} if noise else {}
-        run = simulate(
-            "digits",
-            partition(training.x[:size], training.y[:size], devices=count, by="iid", seed=1),
-            ROUNDS,
-            validation=(test.x[:2000], test.y[:2000]),
-            holdout=0,
-            weight_cap=1,
-            learning_rate=0.1,
-            epochs=3,
-            workers=1,
-            progress=False,
-            **settings,
-        )
-        return float(run.history[-1]["accuracy"])
-
-    print(f"{STAND_INS} devices without DP: {accuracy(STAND_INS):.1%}")
-    print(f"{'devices':>8}{'noise/signal':>14}{'accuracy':>10}{'forecast':>10}", flush=True)
-    for count in options.devices:
-        fleet = planner.PlannedFleet(devices=count, cohort=count, rounds=ROUNDS, parameters=PARAMETERS)
-        plan = planner.plan(GatewayNoise(epsilon=8, participations=ROUNDS, clip=CLIP), fleet)
-        forecast = accuracy(STAND_INS, noise_multiplier=plan["noise_multiplier"] * STAND_INS / count, epsilon=1000)
-        ratio = plan["noise_to_signal_run"]
-        print(f"{count:8}{ratio:14.2f}{accuracy(count, epsilon=8):10.1%}{forecast:10.1%}", flush=True)
+    warnings.filterwarnings("ignore", ".* DP noise")
+    beats = Heartbeats(options.beats)
+    print(f'The rule "the beat is 15 % early" has an F1 of {beats.rule_f1():.1f}.')
+    print(f"{'devices':>7}  {'run':<36}{'F1':>5}  by seed")
+    for devices in options.devices:
+        measure_fleet(beats, devices, options)
 
 
 if __name__ == "__main__":

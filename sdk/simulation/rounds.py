@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.limits import update_limits
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
+from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
@@ -73,6 +74,13 @@ class SimulatedRounds:
     _warned: set[str] = field(default_factory=set)
     _magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
     _in_other_units: set[str] = field(default_factory=set)
+
+    @property
+    def eligible(self) -> EligibleFleet:
+        """The devices that have the selected labels."""
+        labels = self.config.selection.labels.items()
+        device_sites = [device.labels.get(SITE, "") for device in self.devices if labels <= device.labels.items()]
+        return EligibleFleet(devices=len(device_sites), sites=len(set(device_sites)))
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
@@ -274,14 +282,16 @@ class SimulatedRounds:
             for each in results
             if each.seconds
         }
+        site_of = {device.id: device.labels.get(SITE, "") for device in self.devices}
+        contributing_sites = {site_of[name] for result in results for name in result.seconds}
         if gateways_add_noise(ring):
-            sums = noisy_site_sums(sums, {device.id: device.labels.get(SITE, "") for device in self.devices}, ring)
+            sums = noisy_site_sums(sums, site_of, ring)
         for name, partial in sums.items():
             summed.add(name, partial)
         rule: MeanRule | None = summed.robust_mean()
         if self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
-        step = self.server.step(signed, summed.total(), rule)
+        step = self.server.step(signed, summed.total(), rule, sites=len(contributing_sites))
         run = self.server.run
         metrics = RunMetrics(config, run.card)
         version = signed.plan.model_version

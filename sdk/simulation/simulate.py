@@ -276,6 +276,8 @@ def simulate(
             scaffold=scaffold,
             pace=pace,
         )
+        for warning in simulated.server.fleet_size_warnings(simulated.eligible):
+            warnings.warn(warning, stacklevel=2)
         plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
         stack.enter_context(reported)
         warned: set[str] = set()
@@ -471,7 +473,8 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
     while True:
         if checkpoint is not None:
             checkpoint.store(simulated.server.run, finished=False)
-        yield simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices)), None
+        plan = simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices), eligible=simulated.eligible)
+        yield plan, None
 
 
 def _replayed(simulated: SimulatedRounds, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> _Plans:

@@ -20,13 +20,23 @@ class Limit(StrEnum):
     OUTLIERS = "outliers"
     QUARANTINE = "quarantine"
     LARGEST_STEP = "largest_step"
+    LARGEST_DP_STEP = "largest_dp_step"
+    NOISE_CLIP = "noise_clip"
+    NOISE_STEP = "noise_step"
     DAMPED = "damped"
     ENLARGED = "enlarged"
     PATCH = "patch"
     RELEASE = "release"
 
 
-_AT_ONCE: Final = (Limit.LARGEST_STEP, Limit.ENLARGED, Limit.PATCH, Limit.RELEASE)
+_AT_ONCE: Final = (
+    Limit.LARGEST_STEP,
+    Limit.LARGEST_DP_STEP,
+    Limit.NOISE_CLIP,
+    Limit.ENLARGED,
+    Limit.PATCH,
+    Limit.RELEASE,
+)
 """The limits that cause a warning if they applied in the last round."""
 _WARNINGS: Final = {
     Limit.CLIPS: "devices report updates that are too large for the widest clips. A device may have faulty data, or "
@@ -44,6 +54,12 @@ _WARNINGS: Final = {
     "`fleetfed fleet unquarantine DEVICE`, and raise clips.reach or set quarantine_strikes = 0",
     Limit.LARGEST_STEP: "the step was scaled down to fit the policy's largest_step. If this recurs, lower the learning "
     "rate, standardize the data, or raise largest_step in the policy",
+    Limit.LARGEST_DP_STEP: "the step with its DP noise was scaled down to fit the policy's largest_step. If this "
+    "recurs, lower privacy.clip, or raise largest_step in the policy",
+    Limit.NOISE_CLIP: "the clip was lowered below privacy.clip to protect the model from the DP noise. To learn "
+    "faster, use more devices, a larger privacy.epsilon or fewer privacy.participations",
+    Limit.NOISE_STEP: "steps are scaled down to protect the model from the DP noise. Fewer devices took part than "
+    "expected, or the server optimizer amplifies the noise. If most devices have spent their budgets, end the run",
     Limit.DAMPED: "steps are damped, because the sketch's noise would outweigh their progress. To learn at full speed, "
     "raise or remove aggregation.update_bytes",
     Limit.ENLARGED: "updates are larger than the default budget, because the sums show that a smaller sketch costs "

@@ -67,8 +67,11 @@ def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:
     """Return a warning if the metrics of the latest version show a large fall of its agreement."""
     if metrics.get(AGREEMENT, 1.0) >= _LOW_AGREEMENT:
         return []
+    remedy = "Lower learning_rate, or import the file with more --examples"
+    if metrics.get("epsilon"):
+        remedy = "The DP noise can cause this. Lower privacy.clip, or use more devices"
     warning = (
         f"the latest version agrees with the original file on less than {_LOW_AGREEMENT:.0%} of the held-out rehearsal "
-        "examples, so it may have forgotten classes. Lower learning_rate, or import the file with more --examples"
+        f"examples, so it may have forgotten classes. {remedy}"
     )
     return [warning]

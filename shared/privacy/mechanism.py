@@ -54,10 +54,10 @@ def coordinator_sigma(privacy: Privacy) -> float:
     return 0.0 if privacy.mechanism is Mechanism.DEVICES else privacy.noise_multiplier * privacy.clip
 
 
-def total_sigma(privacy: Privacy, count: int) -> float:
-    """Estimate the deviation of all noise on a value in the total of ``count`` contributions, for reports."""
+def total_sigma(privacy: Privacy, count: int, *, sites: int) -> float:
+    """Return the deviation of all noise on a value in the total of ``count`` devices at ``sites`` sites, in levels."""
     devices = math.sqrt(count) * device_sigma(privacy)
-    gateways = math.sqrt(privacy.sums) * gateway_sigma(privacy)
+    gateways = math.sqrt(sites) * gateway_sigma(privacy)
     return math.hypot(devices, gateways, coordinator_sigma(privacy))
 
 

@@ -15,6 +15,8 @@ from fleetfed.shared.wire.messages import Command
 pytest.importorskip("dp_accounting")
 
 DEVICES, Z = 6, 40.0
+CLIP = 0.001
+"""So small that the model tolerates its noise, and no round lowers it."""
 
 
 @pytest.mark.parametrize(
@@ -29,12 +31,9 @@ DEVICES, Z = 6, 40.0
 async def test_secure_dp_rounds_add_the_expected_noise_until_the_budget_is_exhausted(
     tmp_path: Path, mechanism: dict[str, Any], variance: float
 ) -> None:
-    privacy = {"noise_multiplier": Z, "participations": 2, "clip": 1.0, "epsilon": 8.0, **mechanism}
+    privacy = {"noise_multiplier": Z, "participations": 2, "clip": CLIP, "epsilon": 8.0, **mechanism}
     rounds = {"mode": "secure", "minimum_cohort": 3, "cohort_cap": 20, "quorum_minimum": DEVICES, "privacy": privacy}
-    # The default bound on a step would scale the noise down.
-    async with running(
-        tmp_path, devices=DEVICES, cohort=3, policy={"largest_step": 0.0}, gateways=2, rounds=rounds
-    ) as fleet:
+    async with running(tmp_path, devices=DEVICES, cohort=3, gateways=2, rounds=rounds) as fleet:
         await fleet.begin(2)
         fact = await fleet.finished(2)
         assert fact["outcome"] == "committed"
@@ -47,7 +46,7 @@ async def test_secure_dp_rounds_add_the_expected_noise_until_the_budget_is_exhau
             await fleet.ask(Command.ROUND_EVALUATE)
         steps = np.diff(np.stack([await fleet.weights(number) for number in (0, 3)]), axis=0)
         # Two rounds, 65 weights: deviation of a mean's coordinate, within the chance of so few.
-        expected = Z * np.sqrt(2 * variance) / DEVICES
+        expected = CLIP * Z * np.sqrt(2 * variance) / DEVICES
         assert expected / 1.5 < steps.std() < expected * 1.5
         # Every device has spent what it may: a third round finds nobody.
         await fleet.begin(1, deadline=3.0, expires=6.0)

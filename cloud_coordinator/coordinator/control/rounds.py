@@ -87,6 +87,7 @@ class RoundCommands:
         # A round may have opened during the check.
         check_no_round(self.machine, "round start")
         warnings = self._why_scores_cannot_end(settings)
+        warnings += self.planner.fleet_size_warnings(settings, self.clock())
         warnings += self._limits_of_guarantee(settings, plan)
 
         def apply() -> RunStarted:

@@ -133,10 +133,11 @@ class RoundUpdates(ABC):
     def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
         """Return the devices that gateways left out as outliers, each with its score and its gateway."""
 
-    def reader(self, sums: RoundSum) -> SumReader:
+    def reader(self, sums: RoundSum, exchanges: Sequence[ExchangeRecord]) -> SumReader:
         """Return the reader of the round's sum, which adds the noise in a DP round."""
         secret = self.secret.encode() if self.secret else b""
-        return sum_reader(self.plan, self.hash, secret, self.votes(sums) or ())
+        sites = {(exchange.gateway, member.site) for exchange in exchanges for member in exchange.contributors}
+        return sum_reader(self.plan, self.hash, secret, self.votes(sums) or (), sites=len(sites))
 
     def close(self) -> None:
         """Discard the round's secret and any work in progress, because the round is over."""
@@ -144,9 +145,9 @@ class RoundUpdates(ABC):
         self.workers.close()
 
 
-def sum_reader(plan: Plan, plan_hash: Digest, secret: bytes, votes: Sequence[MetaSum] = ()) -> SumReader:
-    """Return the reader of a plan's sum. In a DP round, it adds noise that is derived from ``secret``."""
+def sum_reader(plan: Plan, plan_hash: Digest, secret: bytes, votes: Sequence[MetaSum] = (), *, sites: int) -> SumReader:
+    """Return the reader of a sum over ``sites`` sites. In a DP round, it adds noise that is derived from ``secret``."""
     if plan.privacy is None:
         return ExactSums(votes)
     assert secret
-    return PrivateSums(secret, plan_hash)
+    return PrivateSums(secret, plan_hash, sites=sites)

@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.modes.secure import MaskedUpdates
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY
+from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.cloud_coordinator.coordinator.workers import Workers
@@ -32,7 +33,7 @@ class Modes:
     budget: PrivacyBudget
     counters: CoordinatorCounters
 
-    def protect(self, plan: Plan, config: RoundConfig, secret: SealSecret) -> Plan:
+    def protect(self, plan: Plan, config: RoundConfig, secret: SealSecret, fleet: EligibleFleet) -> Plan:
         """Add the masks and the noise that the settings ask for to a plain plan.
 
         Raises:
@@ -47,7 +48,8 @@ class Modes:
                     "the privacy budget for DP rounds does not cover evaluation rounds or statistics. Set `metrics` "
                     "for the training, or use a validation set, public data or the sensor's data sheet."
                 )
-            plan = self.budget.make_private(plan, config, self.versions.card(self.versions.recent[0]))
+            card = self.versions.card(self.versions.recent[0])
+            plan = self.budget.make_private(plan, config, card, tolerance=self.versions.noise_tolerance(), fleet=fleet)
         self._ring(plan)
         return plan
 

@@ -15,10 +15,12 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting, schedule
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account, Segment
+from fleetfed.cloud_coordinator.coordinator.privacy.fleet_size import fleet_size_warnings
 from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.training.noise import Cohort, EligibleFleet, NoiseTolerance
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
@@ -93,8 +95,12 @@ class PrivacyBudget:
     def _save(self, account: Account) -> None:
         self._store.put_document(ACCOUNT, add_checksum(codec.encode(account)))
 
-    def make_private(self, plan: Plan, rounds: RoundConfig, card: ModelCard) -> Plan:
+    def make_private(
+        self, plan: Plan, rounds: RoundConfig, card: ModelCard, *, tolerance: NoiseTolerance, fleet: EligibleFleet
+    ) -> Plan:
         """Add the noise, its grid and the sketch to the plan of a DP round.
+
+        The clip is the configured one, or the largest whose noise the model tolerates with this fleet.
 
         Raises:
             ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
@@ -106,22 +112,24 @@ class PrivacyBudget:
         # an analytics query, the budget covers only the counts.
         analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
         plan = plan.with_train(training=replace(plan.train.training, live_statistics=False), analytics=analytics)
-        plan = self._with_noise(plan, config)
+        cohort = Cohort.expected(rounds, fleet)
+        plan = self._with_noise(plan, config, tolerance, cohort)
         if budget := rounds.aggregation.update_budget(card.parameters):
             # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
             lane_bits = plan.train.quantization.lane_bits
             counts = 0 if plan.counts is None or rounds.aggregation.sizes_sketch else plan.counts.size
             words = PRIVATE_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
             sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=words, live=False)
-            plan = self._with_noise(plan.with_train(sketch=sketch), config)
+            plan = self._with_noise(plan.with_train(sketch=sketch), config, tolerance, cohort)
         assert plan.privacy is not None
         self._check(plan, plan.privacy, config.epsilon)
         return plan
 
-    def _with_noise(self, plan: Plan, config: PrivacyConfig) -> Plan:
+    def _with_noise(self, plan: Plan, config: PrivacyConfig, tolerance: NoiseTolerance, cohort: Cohort) -> Plan:
         privacy = self._privacy_of(config, plan.train.noised_coordinates)
+        clip = min(config.clip, tolerance.largest_clip(privacy, cohort))
         quantization = quantization_of(
-            config,
+            replace(config, clip=clip),
             privacy,
             dimension=plan.train.noised_coordinates,
             tensors=len(plan.train.quantization.clips),
@@ -129,6 +137,17 @@ class PrivacyBudget:
             counts=plan.counts is not None,
         )
         return plan.with_train(privacy=privacy, quantization=quantization)
+
+    def fleet_size_warnings(self, rounds: RoundConfig, card: ModelCard, fleet: EligibleFleet) -> tuple[str, ...]:
+        """Return a warning if the rounds use DP, and the fleet is too small to train this model within their budget.
+
+        Raises:
+            ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
+        """
+        if rounds.privacy is None:
+            return ()
+        privacy = self._privacy_of(rounds.privacy, card.parameters)
+        return fleet_size_warnings(privacy, fleet, fraction=fleet.selected_fraction(rounds), parameters=card.parameters)
 
     def _check(self, plan: Plan, privacy: Privacy, limit: float) -> None:
         now = self.account()

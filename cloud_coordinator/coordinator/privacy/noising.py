@@ -22,22 +22,25 @@ class PrivateSums(SumReader):
     Args:
         secret: The round's secret, which is stored before the round opens and destroyed when it is over.
         plan_hash: The header hash of the round's plan.
+        sites: The number of sites that have contributed.
 
     Attributes:
         key: The noise is derived from this key and the sum, so a step recomputed after a crash adds the same noise.
     """
 
-    def __init__(self, secret: bytes, plan_hash: bytes) -> None:
+    def __init__(self, secret: bytes, plan_hash: bytes, *, sites: int) -> None:
+        self._sites = sites
         self.key = derive(secret, Label.NOISE, b"coordinator" + plan_hash)
 
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
         """Return a round's sum with the coordinator's noise."""
         assert plan.privacy is not None
-        usable = add_coordinator_noise(total, plan.privacy, self.key)
+        usable = replace(add_coordinator_noise(total, plan.privacy, self.key), sites=self._sites)
         if plan.counts is None:
             return usable
         values = usable.values[-plan.counts.size :].astype(np.float64)
-        counts = Counts(plan.counts, values, total.count, mechanism.total_sigma(plan.privacy, total.count))
+        sigma = mechanism.total_sigma(plan.privacy, total.count, sites=self._sites)
+        counts = Counts(plan.counts, values, total.count, sigma)
         return replace(usable, meta=replace(usable.meta, counts=counts))
 
 

@@ -104,7 +104,7 @@ class TrainingRounds(PurposeHandler):
                 closed.sum.total(),
                 plan=closed.plan,
                 robust=closed.sum.robust_mean(),
-                sums=closed.updates.reader(closed.sum),
+                sums=closed.updates.reader(closed.sum, closed.exchanges),
             )
         except StepError as error:
             return Finish(None, partial(events.StepFailed, str(error)))

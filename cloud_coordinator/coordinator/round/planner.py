@@ -15,11 +15,13 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetE
 from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_SIZE
 from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
@@ -89,11 +91,29 @@ class RoundPlanner:
                 policy=verifier.policy.version,
                 quarantine=quarantine_digest(encode_quarantine(left_out)),
             )
-            plan = self.modes.protect(plan, config, secret)
+            plan = self.modes.protect(plan, config, secret, self._eligible(config, listed, unlisted))
         except ValueError as error:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
         verifier.check_plan(plan, now=now)
         return Draft(plan, secret, left_out)
+
+    def fleet_size_warnings(self, config: RoundConfig, now: int) -> tuple[str, ...]:
+        """Return a warning if the fleet is too small to train the latest version with the DP of these settings."""
+        versions = self.modes.versions
+        if versions.latest is None:
+            return ()
+        listed, unlisted = self.fleet.available(1000 * config.deadline, now)
+        fleet = self._eligible(config, listed, unlisted)
+        return self.modes.budget.fleet_size_warnings(config, versions.card(versions.latest), fleet)
+
+    def _eligible(self, config: RoundConfig, listed: Sequence[DeviceSummary], unlisted: int) -> EligibleFleet:
+        """Count the available devices with the selected labels. Unlisted devices may have any labels and sites."""
+        labels = config.selection.labels.items()
+        device_sites = [device.site for device in listed if labels <= device.labels.items()]
+        sites = len(set(device_sites))
+        if unlisted:
+            sites = max(sites, len(self.machine.fleet.gateways))
+        return EligibleFleet(devices=len(device_sites) + unlisted, sites=sites)
 
     def sign(self, draft: Draft, now: int) -> SignedMessage | None:
         """Sign a plan that selects enough devices for a version; return None if `_DRAWS` attempts found none.

@@ -24,7 +24,8 @@ class _Guarantee:
         separation: The minimum interval between a device's participations, in rounds.
         noise_multiplier: The standard deviation of the noise, divided by ``clip``. 0 selects the smallest value that
             stays within the budget if every device takes part as often as it may.
-        clip: The maximum L2 norm of a delta, in the units of the weights.
+        clip: The maximum L2 norm of a delta, in the units of the weights. Rounds use a lower clip if the model does
+            not tolerate the noise of this one.
         resolution: The number of quantization levels for a typical coordinate. Fewer levels give narrower lanes but
             more rounding noise.
     """

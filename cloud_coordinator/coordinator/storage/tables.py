@@ -37,6 +37,7 @@ from fleetfed.shared.errors import (
 )
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import BlobRef
 from fleetfed.shared.wire.update import Usage
@@ -86,6 +87,8 @@ class ClipState:
         measured: Whether these values come from a round. Otherwise they are guesses.
         at_ceiling: Whether the devices' reports asked for a wider clip than the configuration allows.
         undone: How much a sketch's noise matters.
+        least_noise: If DP rounds have trained the model from random weights, their lowest `Cohort.relative_noise`.
+            Otherwise 0.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -95,6 +98,7 @@ class ClipState:
     measured: bool = False
     at_ceiling: bool = False
     undone: Undone = field(default_factory=Undone)
+    least_noise: Annotated[float, Range(0.0, 1e30)] = field(default=0.0, metadata=SPARSE)
 
 
 class Origin(StrEnum):

@@ -68,6 +68,7 @@ _SCHEDULE: Final = frozenset(
     )
 )
 """Settings that say when rounds run; they cannot harm a model."""
+_LEARNING_RATE: Final = "training.learning_rate"
 _LONG: Final = 3.0
 """An update that is longer than usual by this factor makes its device a suspect."""
 _NAMED: Final = 3
@@ -389,15 +390,15 @@ class DivergenceGuard:
         overrides = overrides_of(to_table(config), self._defaults)
         if config.privacy is None and self._defaults.get("privacy"):
             overrides["privacy"] = "none"
-        if names:
+        if _suspects_noise(state.good, values, has_step=round > 0):
+            advice = (
+                "Suspected cause: the DP noise. Use `fleetfed privacy plan` to find settings with less noise, then "
+                "apply them with `fleetfed round start`"
+            )
+        elif names:
             advice = _blame_settings(names, state.good, values, overrides)
         else:
             advice = _blame_devices(self._longest(round), overrides)
-        if state.good and "privacy.mechanism" in values.keys() - state.good.keys():
-            advice = (
-                "Suspected cause: the DP noise, which the last good round did not have. Use `fleetfed privacy plan` "
-                "to find settings with less noise, then apply them with `fleetfed round start`"
-            )
         return Judgment(
             state=replace(
                 state, latest=state.latest if restored is None else state.good, stops=state.stops + 1, discarded=0
@@ -455,6 +456,19 @@ def _start_command(overrides: Settings, changes: Settings) -> str:
     """Return the command that repeats a run with changes. Without its overrides, it would lose its limit or its DP."""
     options = (f"--set {shlex.quote(f'{name}={value}')}" for name, value in {**overrides, **changes}.items())
     return f"fleetfed round start {' '.join(options)}"
+
+
+def _suspects_noise(good: Settings, values: Settings, *, has_step: bool) -> bool:
+    """Return whether DP noise is the likeliest cause of divergence in a round with the settings ``values``."""
+    if "privacy.mechanism" not in values:
+        return False
+    if good and "privacy.mechanism" not in good:
+        return True
+    suspects = set(changed(good, values))
+    if _LEARNING_RATE in suspects and float(values[_LEARNING_RATE]) < float(good[_LEARNING_RATE]):
+        # Schedules lower the rate, which harms no model.
+        suspects.remove(_LEARNING_RATE)
+    return has_step and not suspects
 
 
 def _blame_settings(names: Sequence[str], before: Settings, now: Settings, overrides: Settings) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.training.noise import clip_of, scale_to_fit
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.control.limits import Limit
@@ -19,7 +20,9 @@ _UNEQUAL: Final = 1.003
 
 
 def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card: ModelCard) -> Iterator[Limit]:
-    """Yield the limits that applied before the updates were summed. A DP round has no reports that show any."""
+    """Yield the limits that applied before the updates were summed. In a DP round, only the plan shows any."""
+    if train.privacy and config.privacy and scale_to_fit(config.privacy.clip, clip_of(train)) < 1:
+        yield Limit.NOISE_CLIP
     if not meta.clipped:
         return
     quantization = train.quantization

@@ -4,8 +4,8 @@ The same inputs give the same bytes in every process, so a crash during a step c
 all randomness comes from a key. Floating point is elementwise float64 in a fixed order. Under differential privacy the
 noise is added first, and no other code here sees the sum without it.
 
-``mean -> damping -> server optimizer -> patch (with error feedback) -> file``. The next version is *defined* as the
-base with the patch applied, which is what every device will hold.
+``mean -> damping or noise limit -> server optimizer -> patch (with error feedback) -> file``. The next version is
+*defined* as the base with the patch applied, which is what every device will hold.
 """
 
 from __future__ import annotations
@@ -24,6 +24,13 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, Opt
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.clips import has_suspect_weight, next_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
+from fleetfed.cloud_coordinator.coordinator.training.noise import (
+    Cohort,
+    NoiseTolerance,
+    clip_of,
+    optimizer_gain,
+    scale_to_fit,
+)
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
 from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_undone
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
@@ -92,11 +99,13 @@ class UsableSum:
         values: The lanes' sums, with all noise in a DP round.
         meta: The devices' summed reports, likewise with noise.
         votes: The reports of each masked sum, or empty if every update was checked.
+        sites: In a DP round, the number of sites that have contributed.
     """
 
     values: Values
     meta: MetaSum
     votes: Sequence[MetaSum] = ()
+    sites: int = 1
 
 
 class SumReader(ABC):
@@ -232,7 +241,20 @@ def take_step(
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
             optimizer.restore(state.optimizer)
-        step = _step(vector, optimizer, card)
+        is_noise_limited = False
+        if plan.privacy is None:
+            step = _step(vector, optimizer, card)
+        else:
+            cohort = Cohort(size=meta.count, sites=usable.sites, fraction=plan.eligibility.fraction)
+            tolerance = NoiseTolerance.of(base, card, clips)
+            step, is_noise_limited = _private_step(
+                vector,
+                optimizer,
+                card,
+                clip=clip_of(plan.train),
+                largest_clip=tolerance.largest_clip(plan.privacy, cohort),
+            )
+            clips = replace(clips, least_noise=tolerance.least_noise_after(plan.privacy, cohort))
         moments = optimizer.state()
         patch = partial(
             make_patch,
@@ -267,7 +289,9 @@ def take_step(
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
     limits = {
-        Limit.LARGEST_STEP: scale < 1,
+        Limit.LARGEST_STEP: scale < 1 and plan.privacy is None,
+        Limit.LARGEST_DP_STEP: scale < 1 and plan.privacy is not None,
+        Limit.NOISE_STEP: is_noise_limited,
         Limit.DAMPED: damped,
         Limit.PATCH: not config.patch.bits and len(patched.patch) > budget > 0,
         Limit.CLIPS: adapts and clips.at_ceiling,
@@ -298,6 +322,19 @@ def _optimizer(
     if config.factory:
         return config.factory, StoredOptimizer.load(config.factory)
     return config.name.value, ServerOptimizer(config, dimension)
+
+
+def _private_step(
+    mean: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard, *, clip: float, largest_clip: float
+) -> tuple[Vector, bool]:
+    """Return a step with no more noise than FedAvg has at ``largest_clip``, and whether it was scaled down."""
+    # The mean is scaled first, or the optimizer's moments would carry its noise into later rounds.
+    mean_scale = scale_to_fit(clip, largest_clip)
+    mean = _scaled(mean, mean_scale, card)
+    # A custom optimizer may change its argument.
+    step = _step(mean.copy(), optimizer, card)
+    step_scale = scale_to_fit(clip * mean_scale * optimizer_gain(mean, step, card), largest_clip)
+    return _scaled(step, step_scale, card), min(mean_scale, step_scale) < 1
 
 
 def _step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:

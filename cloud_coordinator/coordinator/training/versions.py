@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, Versio
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator, validate
+from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, SumReader, take_step
 from fleetfed.shared.aggregate.accumulator import PartialSum
@@ -164,6 +165,16 @@ class Versions:
         if record.origin is Origin.ROUND or record.file is None:
             return False
         return is_untrained(self._blobs.get(record.file), self.card(record))
+
+    def noise_tolerance(self) -> NoiseTolerance:
+        """Return how much DP noise the latest version tolerates.
+
+        Raises:
+            StorageError: Its file is missing or corrupt.
+        """
+        latest = self.recent[0]
+        assert latest.file is not None
+        return NoiseTolerance.of(self._blobs.get(latest.file), self.card(latest), latest.clips)
 
     def add(self, record: VersionRecord) -> None:
         """Make a stored version the latest one."""

@@ -40,7 +40,8 @@ async def test_round_start_warns_if_no_score_can_end_the_run(
     if validated:
         judged_by(world, ScriptedEvaluator())
     warnings = (await world.ask(Command.ROUND_START, **settings)).result["warnings"]
-    assert [warning in each for each in warnings] == [True] * bool(warning)
+    about_scores = [text for text in warnings if "too small to learn" not in text]
+    assert [warning in text for text in about_scores] == [True] * bool(warning)
     await world.close()
 
 

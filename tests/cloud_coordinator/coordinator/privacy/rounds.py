@@ -31,6 +31,6 @@ async def world_of(
 
 def noise_key(world: World) -> bytes:
     closed = world.coordinator.active.closed()
-    sums = closed.updates.reader(closed.sum)
+    sums = closed.updates.reader(closed.sum, closed.exchanges)
     assert isinstance(sums, PrivateSums)
     return sums.key

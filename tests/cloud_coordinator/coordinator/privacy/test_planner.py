@@ -79,4 +79,4 @@ def test_planner_warns_about_weak_privacy_settings() -> None:
 def test_plan_warns_if_the_fleet_is_too_small_for_the_noise(devices: int, cohort: int, warns: bool) -> None:
     fleet = PlannedFleet(devices=devices, cohort=cohort, rounds=50, parameters=6090)
     found = planner.plan(GatewayNoise(participations=fleet.usual_participations()), fleet)
-    assert any("ruin training" in each for each in found["warnings"]) == warns
+    assert any("too small to learn" in each for each in found["warnings"]) == warns

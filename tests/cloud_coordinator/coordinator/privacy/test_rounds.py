@@ -42,8 +42,8 @@ async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path)
     world, gateway = await world_of(tmp_path, privacy)
     await world.run_round(gateway)
     step = moved(world, 2)
-    # A clip of 1 over 8 devices that agree: a mean of length 1; noise of length 20 / 8 * sqrt(65).
-    assert 10 < np.linalg.norm(step) < 40
+    # The weights' rms is about 1, and ten rounds may add a quarter of it.
+    assert step.std() == pytest.approx(0.25 / np.sqrt(10), rel=0.4)
     manifest = world.manifest()
     assert manifest.metrics["epsilon"] == pytest.approx(0.18, abs=0.03)
     assert manifest.metrics["delta"] == 1e-6

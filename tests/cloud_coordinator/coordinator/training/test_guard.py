@@ -153,6 +153,20 @@ async def test_divergence_report_names_newly_enabled_dp_noise_as_the_cause(
     assert "Suspected cause: training.learning_rate" in await waiting_for(world), "the last good round had noise too"
 
 
+@pytest.mark.parametrize("learning_rate", [0.05, 0.01])
+async def test_divergence_after_good_dp_rounds_does_not_blame_an_equal_or_lower_learning_rate(
+    world: World, north: ScriptedGateway, learning_rate: float
+) -> None:
+    pytest.importorskip("dp_accounting")
+    judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1))
+    privacy = {"noise_multiplier": 20.0, "participations": 10}
+    await rounds(world, north, 5, privacy=privacy, training={"learning_rate": 0.05})
+    await rounds(world, north, 1, privacy=privacy, training={"learning_rate": learning_rate})
+    told = await waiting_for(world)
+    assert "Suspected cause: the DP noise" in told
+    assert "learning" not in told
+
+
 async def test_rounds_continue_if_stop_at_divergence_is_disabled(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1, 0.1))
     await rounds(world, north, 5)

@@ -1,0 +1,87 @@
+"""MIT-BIH heartbeats, and a model with 594 weights that finds the ventricular ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from bench.support.fedavg import Array, Examples
+from fleetfed import Run
+from fleetfed.models.assembly.built import DEFAULT_BATCH, assemble
+from fleetfed.models.autodiff.functions import relu
+from fleetfed.models.autodiff.products import matmul
+from fleetfed.models.autodiff.program import Program, Variables, Weight
+from fleetfed.models.autodiff.signatures import write_program
+from fleetfed.models.autodiff.tensor import Tensor
+from fleetfed.models.zoo import initial_weights
+from fleetfed.shared.model.card import Input, Output
+
+FEATURES: Final = 34
+HIDDEN_UNITS: Final = 16
+MAX_DEVICE_BEATS: Final = 400
+STORED_SCALE: Final = np.float32(32)
+INTERVAL_COLUMN: Final = 32
+"""Holds 3 log(r), where r is the interval before a beat divided by the usual one."""
+
+
+class Heartbeats:
+    """The beats of 22 patients for training, and of 21 others for the score."""
+
+    def __init__(self, path: Path) -> None:
+        with np.load(path) as data:
+            self._x = data["x_train"] / STORED_SCALE
+            self._y = data["y_train"].astype(np.int32)
+            self._test_x = data["x_test"].reshape(-1, FEATURES) / STORED_SCALE
+            self._is_ventricular = data["y_test"].ravel() == 1
+
+    def devices(self, count: int, seed: int) -> list[Examples]:
+        """Give each device beats of one patient. Large fleets share patients, but never beats."""
+        patients, patient_beats = self._y.shape
+        size = min(MAX_DEVICE_BEATS, patient_beats // math.ceil(count / patients))
+        order = np.random.default_rng(seed).permutation(patients)
+        devices = []
+        for number in range(count):
+            part, position = divmod(number, patients)
+            beats = (order[position], slice(part * size, (part + 1) * size))
+            devices.append((self._x[beats], self._y[beats]))
+        return devices
+
+    def model_f1(self, run: Run) -> float:
+        """Return the F1 of a model, in percent."""
+        return self._f1(np.asarray(run.predict(self._test_x)).argmax(axis=1) == 1)
+
+    def rule_f1(self) -> float:
+        """Return the F1 of the rule "the beat is 15 % early", in percent."""
+        return self._f1(self._test_x[:, INTERVAL_COLUMN] < 3 * math.log(0.85))
+
+    def _f1(self, alarms: Array) -> float:
+        hits = np.sum(alarms & self._is_ventricular)
+        return float(200 * hits / (alarms.sum() + self._is_ventricular.sum()))
+
+
+def untrained_model(seed: int) -> Run:
+    """Return a perceptron with one hidden layer. Building it needs no TensorFlow."""
+
+    def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
+        hidden = relu(matmul(feeds["x"], variables.read("hidden/kernel")) + variables.read("hidden/bias"))
+        return [matmul(hidden, variables.read("output/kernel")) + variables.read("output/bias")]
+
+    shapes: dict[str, tuple[int, ...]] = {
+        "hidden/kernel": (FEATURES, HIDDEN_UNITS),
+        "hidden/bias": (HIDDEN_UNITS,),
+        "output/kernel": (HIDDEN_UNITS, 2),
+        "output/bias": (2,),
+    }
+    program = Program(
+        inputs=(Input(shape=(FEATURES,)),),
+        outputs=(Output(shape=(2,), classes=2, probabilities=True),),
+        weights={name: Weight(np.zeros(shape, np.float32)) for name, shape in shapes.items()},
+        forward=forward,
+    )
+    data, card = write_program(program, batch=DEFAULT_BATCH, clip=False, metadata={}, name="beats", builder="bench")
+    built = assemble(data, card, initial_weights(card, seed), "float32")
+    return Run(model=built.data, card=built.card)
