@@ -19,7 +19,9 @@ from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.identity import issuer_of
 from fleetfed.shared.trust.keys import SigningKey, is_key_file
 from fleetfed.shared.trust.metadata import roots_of
+from fleetfed.shared.trust.verifier import Verifier
 
+_HUB_LIST: Final = "authority/revocations.bin"
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----([^-]+)-----END [A-Z0-9 ]+-----")
 
 
@@ -49,6 +51,19 @@ def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     for name in damaged:
         write_atomic(directory / name, files[name], mode=0o600)
     return sorted(damaged)
+
+
+def without_older_decisions(directory: Path, files: Mapping[str, bytes]) -> Mapping[str, bytes]:
+    """Return a new invitation's files, without the authority's if this hub already has a newer revocation list."""
+    stored = directory / _HUB_LIST
+    if "identity/fleet.toml" not in files or not stored.is_file():
+        return files
+    fleet = tomllib.loads(files["identity/fleet.toml"].decode())
+    verifier = Verifier(str(fleet.get("fleet")), bytes.fromhex(fleet["authority"]))
+    verifier.adopt(files.get(_HUB_LIST, b""), source="the invitation")
+    if not verifier.adopt(stored.read_bytes(), source=str(stored)):
+        return files
+    return {name: data for name, data in files.items() if not name.startswith("authority/")}
 
 
 def _holds(path: Path, data: bytes) -> bool:

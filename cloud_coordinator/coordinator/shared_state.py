@@ -94,12 +94,14 @@ class SharedState:
         self._adopt_newer_revocations()
 
     def _adopt_newer_revocations(self) -> None:
-        sources = {self.config.identity: self.identity.revocations}
-        if self._list_copy.exists():
-            sources[self._list_copy] = self._list_copy.read_bytes()
-        for path, message in sources.items():
-            if self.verifier.adopt(message, source=str(path)):
+        copied = self._list_copy.read_bytes() if self._list_copy.exists() else b""
+        for source, message in ((self.config.identity, self.identity.revocations), (self._list_copy, copied)):
+            if self.verifier.adopt(message, source=str(source)):
                 self.store.put_document(REVOCATIONS, message)
+        # A standby gets the list only through the shared database.
+        active = self.store.document(REVOCATIONS)
+        if active is not None and active != copied:
+            write_atomic(self._list_copy, active)
 
     def _restore_revocations(self, message: bytes) -> None:
         try:

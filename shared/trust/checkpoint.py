@@ -17,22 +17,25 @@ class TargetsFloor:
 
     Attributes:
         version: The version of the last accepted targets; 0 before the first.
-        signers: The IDs of the keys that signed it, in hex.
+        keys: The IDs of all targets keys at that time, in hex.
+        signers: Those of them that signed it.
         threshold: The number of signatures that it needed.
     """
 
     version: int = 0
+    keys: tuple[str, ...] = ()
     signers: tuple[str, ...] = ()
     threshold: int = 1
 
     def holds_under(self, targets_keys: Collection[str]) -> bool:
         """Return whether the floor still applies when the root lists these key IDs for the targets.
 
-        A thief needs a threshold of keys to inflate the version, so only replacing that many resets the floor.
-        Replacing fewer can invalidate the last targets, while older ones with more signatures stay valid.
+        A thief needs a threshold of keys to inflate the version, so a reset needs that many replaced signers.
+        Older targets may have other signers, so it also needs too few remaining keys to keep any of them valid.
         """
         replaced = set(self.signers).difference(targets_keys)
-        return len(replaced) < self.threshold
+        remaining = set(self.keys).intersection(targets_keys)
+        return len(replaced) < self.threshold or len(remaining) >= self.threshold
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,16 +44,16 @@ class TrustCheckpoint:
 
     Attributes:
         root: The latest root.
-        chain: The digests of the signed content of all known roots. The last one is that of ``root``.
+        known_roots: The digests of the signed content of all known roots. The last one is that of ``root``.
         floor: The lowest acceptable targets.
         bundle: The last accepted bundle; empty for none. A later root may have replaced its keys.
     """
 
     root: Annotated[bytes, Length(1, MAX_ROOT)]
-    chain: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOTS)]
+    known_roots: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOTS)]
     floor: TargetsFloor
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
 
     def is_same_fleet(self, other: TrustCheckpoint) -> bool:
         """Return whether the root of one checkpoint is the other's root, or a predecessor of it."""
-        return self.chain[-1] in other.chain or other.chain[-1] in self.chain
+        return self.known_roots[-1] in other.known_roots or other.known_roots[-1] in self.known_roots

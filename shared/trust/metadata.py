@@ -67,7 +67,7 @@ class TrustSet:
         self.bundle = b""
         self.trust: Trust | None = None
         self._current: _Current | None = None
-        self._chain = [_digest_of(self._root)]
+        self._known_roots = [_digest_of(self._root)]
         self._floor = TargetsFloor()
 
     @classmethod
@@ -79,8 +79,10 @@ class TrustSet:
         """
         by_age = sorted(checkpoints, key=lambda checkpoint: tuf.parse(Root, checkpoint.root).signed.version)
         resumed = cls(by_age[-1].root)
-        earlier_roots = {root for checkpoint in checkpoints for root in checkpoint.chain}.difference(resumed._chain)
-        resumed._chain[:0] = sorted(earlier_roots)
+        earlier_roots = {root for checkpoint in checkpoints for root in checkpoint.known_roots}.difference(
+            resumed._known_roots
+        )
+        resumed._known_roots[:0] = sorted(earlier_roots)
         for checkpoint in checkpoints:
             if resumed._holds(checkpoint.floor) and checkpoint.floor.version > resumed._floor.version:
                 resumed._floor = checkpoint.floor
@@ -92,12 +94,14 @@ class TrustSet:
 
     def checkpoint(self) -> TrustCheckpoint:
         """Return what `resume` needs to continue from here."""
-        return TrustCheckpoint(root=self.root, chain=tuple(self._chain), floor=self._floor, bundle=self.bundle)
+        return TrustCheckpoint(
+            root=self.root, known_roots=tuple(self._known_roots), floor=self._floor, bundle=self.bundle
+        )
 
     def load_pinned(self, data: bytes) -> None:
         """Load an identity's bundle as `load` does. The invitation also vouches for the roots before the pinned one."""
         earlier_roots = decode_stored(data)[0].roots[: self._root.signed.version - 1]
-        self._chain[:0] = [_digest_of(tuf.parse(Root, root)) for root in earlier_roots]
+        self._known_roots[:0] = [_digest_of(tuf.parse(Root, root)) for root in earlier_roots]
         self.load(data)
 
     def load(self, data: bytes) -> None:
@@ -165,7 +169,7 @@ class TrustSet:
                     self._current = None
             self._root = new
             self.root = data
-            self._chain.append(_digest_of(new))
+            self._known_roots.append(_digest_of(new))
             if not self._holds(self._floor):
                 # The snapshot lists the same version of the targets.
                 self._current = None
@@ -202,7 +206,10 @@ class TrustSet:
         if targets.signed.version > self._floor.version:
             result = self._root.signed.get_verification_result(Targets.type, targets.signed_bytes, targets.signatures)
             self._floor = TargetsFloor(
-                version=targets.signed.version, signers=tuple(sorted(result.signed)), threshold=result.threshold
+                version=targets.signed.version,
+                keys=tuple(sorted(result.signed | result.unsigned)),
+                signers=tuple(sorted(result.signed)),
+                threshold=result.threshold,
             )
 
     # --- Everything else ----------------------------------------------------------------------------------------------

@@ -54,10 +54,10 @@ class TrustStore:
         verifier: receives the verified metadata.
 
     Attributes:
-        stored: the bundle that the state file had at the start, even if the identity's is newer; empty for none.
+        bundle_at_start: the bundle that the state file had, even if the identity's is newer; empty for none.
 
     Raises:
-        ConfigError: the identity's root is corrupt.
+        ConfigError: the identity's root is corrupt, or its bundle is and the state file does not know that root.
         UnreadableStateError: the state file is closed to this account, newer, or corrupt like its copy.
     """
 
@@ -65,10 +65,18 @@ class TrustStore:
         self._path = path
         self._verifier = verifier
         invited = _invited(identity.root, identity.bundle)
-        saved = [checkpoint for checkpoint in _read_and_repair(path) if checkpoint.is_same_fleet(invited)]
-        self.stored = saved[0].bundle if saved else b""
+        on_disk = _read_and_repair(path)
+        saved = [checkpoint for checkpoint in on_disk if checkpoint.is_same_fleet(invited)]
+        if on_disk and not saved and identity.bundle and not invited.bundle:
+            # Only the bundle's earlier roots can show that the state file is this fleet's.
+            raise ConfigError(f"the identity directory's {TRUST_DIRECTORY}/{BUNDLE_FILE} is invalid; {REPAIR}")
+        self.bundle_at_start = saved[0].bundle if saved else b""
         self._set = _trust_set().resume([*saved, invited])
         self._copied: tuple[bytes, int] | None = None
+        saved_version = max((checkpoint.floor.version for checkpoint in saved), default=0)
+        if self._set.checkpoint().floor.version > saved_version:
+            # An older identity may replace this one before any bundle arrives.
+            self._save()
         self._install()
 
     @property

@@ -55,7 +55,7 @@ class OnlineTrust:
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
         # The next timestamp must continue the stored one, also if the identity brings newer targets.
-        self._parts, self._unknown = decode_stored(store.bundle or store.stored or identity.bundle)
+        self._parts, self._unknown = decode_stored(store.bundle or store.bundle_at_start or identity.bundle)
         self.due = 0
         """When `renew` must be called, in unix milliseconds."""
 

@@ -84,7 +84,7 @@ class TrustPublisher:
 
         Raises:
             ConfigError: Keys are missing.
-            RemoteProtocolError: It is not valid; nothing has changed.
+            RemoteProtocolError: It is not valid. Only a newer root may have taken effect.
         """
         self._online.offer(bundle, now=self._clock())
         self.due = self._online.due
@@ -95,7 +95,7 @@ class TrustPublisher:
         """Accept the fleet's metadata if its owners' part is newer than the current one; return whether it is.
 
         Raises:
-            RemoteProtocolError: It is not valid; nothing has changed.
+            RemoteProtocolError: It is not valid. Only a newer root may have taken effect.
         """
         if not self._online.is_behind(bundle):
             return False

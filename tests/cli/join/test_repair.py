@@ -5,7 +5,10 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.joined_hub import JoinedHub
+from fleetfed_testing.signed_fleet import SignedFleet
 
+from fleetfed.cli.join.repair import without_older_decisions
+from fleetfed.shared.system.files import write_atomic
 from tests.cli.join.test_command import contents
 
 JOIN = "join coordinator.invitation --dir cloud"
@@ -75,3 +78,15 @@ def test_a_device_gets_a_lost_public_file_back_without_an_invitation(hub: Joined
         Path("d/device/identity", name).unlink()
         assert hub.run("join --dir d")["changed"], name
         assert contents("d") == before, name
+
+
+@pytest.mark.parametrize(("stored_version", "is_replaced"), [(1, True), (2, True), (3, False)])
+def test_new_invitation_of_a_hub_replaces_no_newer_revocations(
+    tmp_path: Path, stored_version: int, is_replaced: bool
+) -> None:
+    fleet = SignedFleet()
+    fleet.identity("d-1").save(tmp_path)
+    write_atomic(tmp_path / "authority/revocations.bin", fleet.revocations(stored_version, ()))
+    identity = {"identity/fleet.toml": (tmp_path / "fleet.toml").read_bytes()}
+    files = identity | {"authority/revocations.bin": fleet.revocations(2, ()), "authority/crl-site.pem": b"list"}
+    assert without_older_decisions(tmp_path, files) == (files if is_replaced else identity)

@@ -117,6 +117,7 @@ class TrustHistory(RuleBasedStateMachine):
     @initialize()
     def join_first_members(self) -> None:
         self.join("a", keeps_state=False)
+        self.first_identity = self.boards["a"].identity
         # Every history starts with something to go back to, and with a member that has never held it.
         self.tighten(publishes=True)
         self.join("b", keeps_state=False)
@@ -198,6 +199,11 @@ class TrustHistory(RuleBasedStateMachine):
         self.highest[name] = Highest(self.owners.policy.version, len(self.old_lists))
 
     @rule(name=BOARDS)
+    def join_with_the_first_invitation(self, name: str) -> None:
+        self.boards[name].identity = self.first_identity
+        self.restart(name)
+
+    @rule(name=BOARDS)
     def restart(self, name: str) -> None:
         self.boards[name].store.close()
         self.boards[name] = Board(self, name, self.boards[name].identity)
@@ -245,6 +251,7 @@ class TrustHistory(RuleBasedStateMachine):
         self.coordinator.publish()
 
     def _deliver(self, packet: Outgoing) -> None:
+        assert isinstance(packet.payload, bytes)
         for board in self.boards.values():
             if board.is_asleep:
                 continue
@@ -301,4 +308,4 @@ class TrustHistory(RuleBasedStateMachine):
     "histories", [pytest.param(10, marks=pytest.mark.long), pytest.param(80, marks=pytest.mark.slow)]
 )
 def test_no_member_goes_back_in_any_order_of_events(histories: int) -> None:
-    run_state_machine_as_test(TrustHistory, settings=settings(max_examples=histories, stateful_step_count=25))  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(TrustHistory, settings=settings(max_examples=histories, stateful_step_count=25))

@@ -600,3 +600,30 @@ def test_copy_keeps_an_old_policy_out_if_the_state_file_is_behind(tmp_path: Path
     if is_lost:
         path.unlink()
     assert_first_policy_stays_out(path, identity, owners)
+
+
+def test_rotation_of_the_only_signer_lets_in_no_old_policy_that_a_remaining_key_signed(tmp_path: Path) -> None:
+    owners = Owners(threshold=1)
+    identity = invited(owners)
+    barely_signed = at_version(owners, 2).bundle(signers={"targets": owners.targets_keys[:1]})
+    opened(tmp_path / "t", identity)[0].take(barely_signed, now=NOW)
+    owners.targets_keys[0] = key("replacement")
+    owners.root_()
+    assert_first_policy_stays_out(tmp_path / "t", identity, owners)
+
+
+def test_policy_of_an_invitation_outlasts_an_older_identity_even_if_no_bundle_arrived(tmp_path: Path) -> None:
+    owners = Owners()
+    older_identity = invited(owners)
+    opened(tmp_path / "t", invited(at_version(owners, 2)))
+    assert_first_policy_stays_out(tmp_path / "t", older_identity, owners)
+
+
+def test_corrupt_bundle_of_an_identity_with_a_newer_root_does_not_void_the_state(tmp_path: Path) -> None:
+    owners = Owners()
+    opened(tmp_path / "t", invited(owners))
+    before = (tmp_path / "t").read_bytes()
+    owners.root_()
+    with pytest.raises(ConfigError, match=r"bundle\.bin is invalid"):
+        opened(tmp_path / "t", replace(invited(owners), bundle=b"corrupt"))
+    assert (tmp_path / "t").read_bytes() == before

@@ -138,10 +138,16 @@ async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_ke
     assert [each.problem for each in reports.values()] == [""] * 3
 
 
-async def test_restore_in_place_keeps_the_revocations_since_the_backup(start: Start, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_standby", [False, True])
+async def test_restore_in_place_keeps_the_revocations_since_the_backup(
+    start: Start, tmp_path: Path, is_standby: bool
+) -> None:
     world, file = start("own"), tmp_path / "fleet.tar"
     write_backup(world.config, file, now=T0)
     assert not (await world.ask(Command.KEYS_REVOKE, revocations=world.fleet.revocations(1, (777,)))).error
+    if is_standby:
+        (world.config.state / "revoked.bin").unlink()
+        await world.restart()
     await world.close()
     restore_backup(world.config, file, now=T0)
     world.open()
