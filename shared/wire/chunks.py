@@ -157,11 +157,14 @@ class Assembler:
             RemoteProtocolError: the chunk or its header is rejected. The message in progress stays.
         """
         chunk = parse_chunk(frame)
-        if chunk.count == 1 and chunk.message_id != self._message_id:
+        # The chunk size is not signed, so a first chunk of the wrong size must not block the sender's next attempt.
+        in_progress = self._message_id, self._count, self._stride
+        begins = chunk.index == 0 and (chunk.message_id, chunk.count, len(chunk.data)) != in_progress
+        if begins and chunk.count == 1:
             # The message is complete, so no memory needs to be reserved.
             header = self._admitted(chunk)
             return header, chunk.data[header.size :]
-        if chunk.index == 0 and chunk.message_id != self._message_id:
+        if begins:
             self._begin(chunk)
         if chunk.message_id != self._message_id or self._header is None:
             return None

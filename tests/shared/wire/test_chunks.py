@@ -122,3 +122,11 @@ def test_inquiry_is_a_small_frame_containing_the_signed_header(size: int) -> Non
     assert parse_inquiry(first) == sent.header
     assert parse_inquiry(split(sent.id, sent.encode())[0]) is None
     assert len(first) < 3000
+
+
+@pytest.mark.parametrize("chunk", [3000, 3100, 20_000])
+def test_first_chunk_of_another_size_does_not_block_the_next_attempt(chunk: int) -> None:
+    sent = message(9000)
+    assembler = Assembler(accept)
+    assembler.feed(split(sent.id, sent.encode(), chunk=2900)[0])
+    assert feed_all(assembler, split(sent.id, sent.encode(), chunk=chunk)) == sent.encode()
