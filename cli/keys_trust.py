@@ -230,6 +230,7 @@ def rotate(
     """Replace a role's keys with new ones.
 
     This creates new root metadata, which must be signed by a threshold of both the old and the new keys.
+    If enough keys to sign were stolen, replace all keys of the role.
 
     To replace a coordinator's key, add the new key with `fleetfed keys issue ID --role coordinator`. Then remove the
     old key with `fleetfed revoke`.

@@ -201,7 +201,7 @@ class Installation:
         files = self._files.files if self._files else {}
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if self._is_new:
-            for name, data in repair.without_older_decisions(directory, files).items():
+            for name, data in repair.without_stale_authority_files(directory, files).items():
                 write_atomic(directory / name, data, mode=0o600)
         else:
             restored = repair.restore(directory, files)

@@ -53,7 +53,7 @@ def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     return sorted(damaged)
 
 
-def without_older_decisions(directory: Path, files: Mapping[str, bytes]) -> Mapping[str, bytes]:
+def without_stale_authority_files(directory: Path, files: Mapping[str, bytes]) -> Mapping[str, bytes]:
     """Return a new invitation's files, without the authority's if this hub already has a newer revocation list."""
     stored = directory / _HUB_LIST
     if "identity/fleet.toml" not in files or not stored.is_file():
@@ -63,7 +63,8 @@ def without_older_decisions(directory: Path, files: Mapping[str, bytes]) -> Mapp
     verifier.adopt(files.get(_HUB_LIST, b""), source="the invitation")
     if not verifier.adopt(stored.read_bytes(), source=str(stored)):
         return files
-    return {name: data for name, data in files.items() if not name.startswith("authority/")}
+    kept = {name for name in files if name.startswith("authority/") and (directory / name).is_file()}
+    return {name: data for name, data in files.items() if name not in kept}
 
 
 def _holds(path: Path, data: bytes) -> bool:

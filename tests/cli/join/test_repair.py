@@ -7,7 +7,7 @@ import pytest
 from fleetfed_testing.joined_hub import JoinedHub
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.cli.join.repair import without_older_decisions
+from fleetfed.cli.join.repair import without_stale_authority_files
 from fleetfed.shared.system.files import write_atomic
 from tests.cli.join.test_command import contents
 
@@ -87,6 +87,7 @@ def test_new_invitation_of_a_hub_replaces_no_newer_revocations(
     fleet = SignedFleet()
     fleet.identity("d-1").save(tmp_path)
     write_atomic(tmp_path / "authority/revocations.bin", fleet.revocations(stored_version, ()))
+    write_atomic(tmp_path / "authority/crl-site.pem", b"stored list")
     identity = {"identity/fleet.toml": (tmp_path / "fleet.toml").read_bytes()}
     files = identity | {"authority/revocations.bin": fleet.revocations(2, ()), "authority/crl-site.pem": b"list"}
-    assert without_older_decisions(tmp_path, files) == (files if is_replaced else identity)
+    assert without_stale_authority_files(tmp_path, files) == (files if is_replaced else identity)
