@@ -156,7 +156,7 @@ class PrivacyStatement(Reply):
     Attributes:
         epsilon: The epsilon of the model as a whole. There is none if any round had no noise.
         epsilon_spent: The part of the budget that the DP rounds have spent.
-        epsilon_at_most: What they will have spent once a device has used all its participations.
+        epsilon_at_most: The epsilon of the DP rounds once a device has used all its participations.
         rounds: The number of rounds with noise.
         rounds_without_privacy: The number of all other rounds. It includes lost rounds whose noise is unknown.
         honest: The parties that must be honest.

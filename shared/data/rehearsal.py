@@ -68,7 +68,7 @@ def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:
     if metrics.get(AGREEMENT, 1.0) >= _LOW_AGREEMENT:
         return []
     remedy = "Lower learning_rate, or import the file with more --examples"
-    if metrics.get("epsilon"):
+    if metrics.get("epsilon") or metrics.get("epsilon_spent"):
         remedy = "The DP noise can cause this. Lower privacy.clip, or use more devices"
     warning = (
         f"the latest version agrees with the original file on less than {_LOW_AGREEMENT:.0%} of the held-out rehearsal "

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score, large_fall
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
-from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord, cost_metrics
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.cloud_coordinator.coordinator.training.shift import DATA_SHIFT, at_shift, shift_between, shift_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
@@ -41,6 +42,7 @@ class ModelRegistry:
     context: Context
     versions: Versions
     publisher: Publisher
+    privacy: PrivacyBudget
     releases: ReleaseLog = field(init=False)
     ownership: Ownership = field(init=False)
 
@@ -70,6 +72,8 @@ class ModelRegistry:
             record: The new version.
             released: The changed release history, if the version comes with a release.
         """
+        if record.origin is not Origin.ROUND:
+            record = self._with_privacy_cost(record)
         with self.context.store.transaction():
             self.context.store.add_version(record)
             self.context.store.after_commit(self.ownership.renew)
@@ -77,6 +81,15 @@ class ModelRegistry:
             if released is not None:
                 self.store_releases(released)
             self.store_manifest(record.created)
+
+    def _with_privacy_cost(self, record: VersionRecord) -> VersionRecord:
+        """Add the cost of all rounds so far. Neither a rollback nor another file undoes what members have seen."""
+        last_round = max((round_.number for round_ in self.context.store.rounds(limit=1)), default=0)
+        statement = self.privacy.statement(last_round)
+        if statement is None:
+            return record
+        metrics = {name: value for name, value in record.metrics.items() if name != "epsilon"}
+        return replace(record, metrics=metrics | cost_metrics(statement))
 
     def add_published(self, record: VersionRecord) -> None:
         """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""

@@ -104,6 +104,8 @@ class RoundPlanner:
             return ()
         listed, unlisted = self.fleet.available(1000 * config.deadline, now)
         fleet = self._eligible(config, listed, unlisted)
+        # No round opens before that many devices are ready.
+        fleet = EligibleFleet(devices=max(fleet.devices, config.start_when), sites=fleet.sites)
         return self.modes.budget.fleet_size_warnings(config, versions.card(versions.latest), fleet)
 
     def _eligible(self, config: RoundConfig, listed: Sequence[DeviceSummary], unlisted: int) -> EligibleFleet:

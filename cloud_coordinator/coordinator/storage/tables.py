@@ -39,6 +39,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import Digest, MessageId
+from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import BlobRef
 from fleetfed.shared.wire.update import Usage
 
@@ -89,6 +90,7 @@ class ClipState:
         undone: How much a sketch's noise matters.
         least_noise: If DP rounds have trained the model from random weights, their lowest `Cohort.relative_noise`.
             Otherwise 0.
+        noisy_steps: The number of DP rounds that have trained the model.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -99,6 +101,7 @@ class ClipState:
     at_ceiling: bool = False
     undone: Undone = field(default_factory=Undone)
     least_noise: Annotated[float, Range(0.0, 1e30)] = field(default=0.0, metadata=SPARSE)
+    noisy_steps: Count = field(default=0, metadata=SPARSE)
 
 
 class Origin(StrEnum):
@@ -229,16 +232,18 @@ class RoundRecord:
     def privacy_cost(self) -> dict[str, float]:
         """The privacy cost of all rounds up to this one. It has an ``epsilon`` only if they all had noise."""
         statement = self.privacy
-        if statement is None:
-            return {}
-        # A restored coordinator reads both counts from the fleet's manifest.
-        cost = {"delta": statement.delta, "rounds_with_privacy": float(statement.rounds)}
-        if statement.epsilon is None:
-            cost["epsilon_spent"] = statement.epsilon_spent
-            cost["rounds_without_privacy"] = float(statement.rounds_without_privacy)
-        else:
-            cost["epsilon"] = statement.epsilon
-        return cost
+        return {} if statement is None else cost_metrics(statement)
+
+
+def cost_metrics(statement: PrivacyStatement) -> dict[str, float]:
+    """Return a privacy statement as metrics of a version. A restored coordinator reads them from the manifest."""
+    cost = {"delta": statement.delta, "rounds_with_privacy": float(statement.rounds)}
+    if statement.epsilon is None:
+        cost["epsilon_spent"] = statement.epsilon_spent
+        cost["rounds_without_privacy"] = float(statement.rounds_without_privacy)
+    else:
+        cost["epsilon"] = statement.epsilon
+    return cost
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

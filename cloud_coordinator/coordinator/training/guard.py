@@ -386,7 +386,7 @@ class DivergenceGuard:
         if restored is not None:
             now = f"Version {restored.source} is published again, as version {restored.version}"
         again = f" for the {_ordinal(state.stops + 1)} time in a row" if state.stops else ""
-        names = changed(state.good, values)
+        names = _suspect_settings(state.good, values)
         overrides = overrides_of(to_table(config), self._defaults)
         if config.privacy is None and self._defaults.get("privacy"):
             overrides["privacy"] = "none"
@@ -464,11 +464,16 @@ def _suspects_noise(good: Settings, values: Settings, *, has_step: bool) -> bool
         return False
     if good and "privacy.mechanism" not in good:
         return True
-    suspects = set(changed(good, values))
-    if _LEARNING_RATE in suspects and float(values[_LEARNING_RATE]) < float(good[_LEARNING_RATE]):
+    return has_step and not _suspect_settings(good, values)
+
+
+def _suspect_settings(good: Settings, values: Settings) -> list[str]:
+    """Return the names of the settings whose change since the last good version may have harmed the model."""
+    names = list(changed(good, values))
+    if _LEARNING_RATE in names and float(values[_LEARNING_RATE]) < float(good[_LEARNING_RATE]):
         # Schedules lower the rate, which harms no model.
-        suspects.remove(_LEARNING_RATE)
-    return has_step and not suspects
+        names.remove(_LEARNING_RATE)
+    return names
 
 
 def _blame_settings(names: Sequence[str], before: Settings, now: Settings, overrides: Settings) -> str:

@@ -94,10 +94,12 @@ class NoiseTolerance:
     Attributes:
         weight_rms: The root mean square of its weights, without moving statistics.
         least_noise: As in `ClipState`, and infinite for random weights.
+        noisy_steps: As in `ClipState`.
     """
 
     weight_rms: float
     least_noise: float
+    noisy_steps: int = 0
 
     @classmethod
     def of(cls, file: bytes, card: ModelCard, clips: ClipState | None = None) -> Self:
@@ -112,7 +114,7 @@ class NoiseTolerance:
             least_noise = math.inf
         else:
             least_noise = 0.0
-        return cls(weight_rms=weight_rms, least_noise=least_noise)
+        return cls(weight_rms=weight_rms, least_noise=least_noise, noisy_steps=clips.noisy_steps if clips else 0)
 
     def largest_clip(self, privacy: Privacy, cohort: Cohort) -> float:
         """Return the largest clip whose noise the model tolerates, as an L2 norm in the units of the weights."""
@@ -120,7 +122,9 @@ class NoiseTolerance:
         rounds = cohort.budget_rounds(privacy)
         # The noise of the rounds is independent, so it grows with the square root of their number.
         trained = _TRAINED_NOISE_SHARE * self.weight_rms / math.sqrt(rounds)
-        from_scratch = max(self.weight_rms, _MIN_INITIAL_RMS) / math.sqrt(min(rounds, _FROM_SCRATCH_ROUNDS))
+        # The noise itself raises the rms, so a constant share of it would grow exponentially in a long run.
+        from_scratch_rounds = max(min(rounds, _FROM_SCRATCH_ROUNDS), self.noisy_steps)
+        from_scratch = max(self.weight_rms, _MIN_INITIAL_RMS) / math.sqrt(from_scratch_rounds)
         # A noisier round must not overwrite what better rounds have taught, as when most budgets are spent.
         from_scratch *= min(1.0, self.least_noise / noise)
         return max(trained, from_scratch) / noise

@@ -254,7 +254,8 @@ def take_step(
                 clip=clip_of(plan.train),
                 largest_clip=tolerance.largest_clip(plan.privacy, cohort),
             )
-            clips = replace(clips, least_noise=tolerance.least_noise_after(plan.privacy, cohort))
+            least_noise = tolerance.least_noise_after(plan.privacy, cohort)
+            clips = replace(clips, least_noise=least_noise, noisy_steps=clips.noisy_steps + 1)
         moments = optimizer.state()
         patch = partial(
             make_patch,

@@ -145,3 +145,10 @@ def test_small_fleet_is_told_the_smallest_size_without_a_warning(untrained: Run,
     (needed,) = advised_sizes(6)
     assert advised_sizes(int(needed) - 1) == [needed]
     assert advised_sizes(int(needed)) == []
+
+
+@pytest.mark.long
+def test_noise_of_a_long_run_from_scratch_does_not_grow_exponentially(untrained: Run) -> None:
+    run = train(untrained, 120, devices=2, privacy={"epsilon": 2, "participations": 120})
+    # A constant share of the growing rms would give 7.
+    assert noise_share(untrained, run) < 3.5

@@ -71,7 +71,7 @@ function privacyFigure() {
   // Before the first private round nothing is spent.
   const { epsilon_spent: epsilon = 0, delta = privacy?.delta, rounds_without_privacy: uncovered } = shown.privacy;
   if (privacy && uncovered) {
-    return figure("Privacy", "No ε for the model", `${plural(uncovered, "round")} had no noise`, threatModel());
+    return figure("Privacy", "No ε for the model", `${plural(uncovered, "round")} not covered`, threatModel());
   }
   if (privacy) {
     const spent = epsilon === null ? "∞" : epsilon.toFixed(2);

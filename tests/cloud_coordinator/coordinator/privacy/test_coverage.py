@@ -117,3 +117,13 @@ async def test_repeated_private_run_logs_the_rest_of_its_budget(world: World, ca
     await world.pass_time(6_000)
     assert world.plan()[0].privacy is not None
     assert "about 8 more rounds" in caplog.text
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_rollback_keeps_the_cost_of_all_rounds_in_the_manifest(world: World, version: int) -> None:
+    await train(world, 1, privacy=PRIVACY)
+    await train(world, 1, privacy=False)
+    spent = world.manifest().metrics["epsilon_spent"]
+    assert (await world.ask(Command.MODEL_ROLLBACK, version=version)).error == ""
+    metrics = world.manifest().metrics
+    assert (metrics.get("epsilon"), metrics["epsilon_spent"], metrics["rounds_without_privacy"]) == (None, spent, 1)
