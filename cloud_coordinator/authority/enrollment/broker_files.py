@@ -17,19 +17,22 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from cryptography import x509
+
 from fleetfed.broker.inventory import BrokerMember, Inventory, load_inventory
 from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.enrollment.authority import BUNDLE, CRL, INVENTORY
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
+from fleetfed.cloud_coordinator.authority.keys.external_ca import is_list_signed
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import DISK, write_atomic
-from fleetfed.shared.trust import x509
 from fleetfed.shared.wire.topics import MemberKind
 
 _log = logging.getLogger(__name__)
 
 CURRENT: Final = "current"
+_END_OF_LIST: Final = b"-----END X509 CRL-----"
 _PATIENCE: Final = 60
 """Seconds that the command of ``reload`` may take."""
 
@@ -47,10 +50,20 @@ def read_tls_files(authority: Path) -> tuple[bytes, bytes]:
         raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
     try:
         # A broker that loads a corrupt list rejects every client.
-        x509.earliest_end(authority / CRL)
-    except ValueError as error:
+        _verify_lists(crl, x509.load_pem_x509_certificates(bundle))
+    except (ValueError, x509.InvalidVersion) as error:
         raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed keys publish`") from error
     return bundle, crl
+
+
+def _verify_lists(pem: bytes, authorities: list[x509.Certificate]) -> None:
+    """Raise `ValueError` unless the text consists of revocation lists that these CAs have signed."""
+    *lists, rest = pem.split(_END_OF_LIST)
+    if not lists or rest.strip():
+        raise ValueError("it does not end with a revocation list")
+    for text in lists:
+        if not is_list_signed(x509.load_pem_x509_crl(text + _END_OF_LIST), authorities):
+            raise ValueError(f"a revocation list is not signed by a CA in {BUNDLE}")
 
 
 def broker_files(

@@ -33,6 +33,12 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     return True
 
 
+def is_list_signed(revoked: x509.CertificateRevocationList, authorities: list[x509.Certificate]) -> bool:
+    """Return whether one of these CAs signed a revocation list."""
+    keys = (authority.public_key() for authority in authorities if authority.subject == revoked.issuer)
+    return any(revoked.is_signature_valid(key) for key in keys)  # type: ignore[arg-type]
+
+
 def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     """Return a CA's certificate chain and its revocation list (PEM or DER), both as PEM.
 
@@ -50,8 +56,7 @@ def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
         revoked = x509.load_pem_x509_crl(data[last:]) if last >= 0 else x509.load_der_x509_crl(data)
     except ValueError as error:
         raise ConfigError(f"{crl} is not a revocation list; expected PEM or DER format") from error
-    issuers = (each.public_key() for each in certificates if each.subject == revoked.issuer)
-    if not any(revoked.is_signature_valid(key) for key in issuers):  # type: ignore[arg-type]
+    if not is_list_signed(revoked, certificates):
         raise ConfigError(f"{crl} was not signed by a CA in {chain}; use the list of the CA that issues to members")
     until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
     if until <= now:

@@ -13,9 +13,11 @@ from fleetfed_testing.waiting import wait_until
 from fleetfed.cli.join import persistence
 from fleetfed.cli.join.command import main
 from fleetfed.cloud_coordinator.authority.enrollment.authority import CRL, import_files, public_files
+from fleetfed.cloud_coordinator.authority.enrollment.broker_files import read_tls_files
 from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import health
 
 
@@ -70,3 +72,15 @@ def test_state_that_a_reboot_may_erase_gets_a_warning(hub: JoinedHub, monkeypatc
     assert warning_on("ext4") == ""
     assert warning_on("tmpfs").startswith(f"{state} is in memory")
     assert warning_on("overlay").startswith(f"{state} is on an overlay")
+
+
+def test_flipped_bit_in_a_tls_revocation_list_is_detected(hub: JoinedHub) -> None:
+    path = Path("hub/enroller/authority", CRL)
+    _, intact = read_tls_files(path.parent)
+    first_end = intact.index(b"-----END")
+    for position in (2, 40, 100, first_end - 20, first_end + 2, len(intact) - 3):
+        damaged = bytearray(intact)
+        damaged[position] ^= 1
+        path.write_bytes(damaged)
+        with pytest.raises(ConfigError, match="fleetfed keys publish"):
+            read_tls_files(path.parent)
