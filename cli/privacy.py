@@ -200,5 +200,5 @@ def explain(config: Path, timeout: float, as_json: bool) -> None:
             total = result.rounds + result.rounds_without_privacy
             print(
                 f"No epsilon covers the model as a whole. {result.rounds_without_privacy} of {total} rounds had no "
-                "noise, or a restore has lost their records."
+                "noise, or a restore has lost their records. The epsilons above are only the cost of the other rounds."
             )

@@ -46,6 +46,7 @@ def fleet_size_warnings(privacy: Privacy, fleet: EligibleFleet, *, fraction: flo
     warning = (
         f"the fleet is too small to learn at epsilon {privacy.epsilon:.3g}, because the DP noise outweighs its "
         f"updates. A model with {parameters} parameters needs about {needed} devices, and the fleet has "
-        f"{fleet.devices}. Use more devices, a smaller model or a larger epsilon"
+        f"{fleet.devices}. A working model can get worse, so give the coordinator a validation set. "
+        "To learn, use more devices, a smaller model or a larger epsilon"
     )
     return (warning,)

@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.shared.aggregate.lanes import levels
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.model.table import read_weights, split_weights
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.patch.delta import rms
 from fleetfed.shared.privacy.clipping import unrounded_norm
@@ -30,7 +30,9 @@ from fleetfed.shared.wire.messages import TrainPurpose
 from fleetfed.shared.wire.privacy import Privacy
 
 _TRAINED_NOISE_SHARE: Final = 0.25
-"""The noise that a whole privacy budget may add to a trained model, as a share of its weights' rms."""
+"""The noise that a whole privacy budget may add to a trained model, as a share of its `NoiseTolerance.kernel_scale`."""
+_MIN_KERNEL_SHARE: Final = 0.1
+"""A kernel counts with at least this share of the weights' rms, so that one of zeros does not stop all learning."""
 _FROM_SCRATCH_ROUNDS: Final = 30
 """The rounds in which a model that DP trains from scratch may get as much noise as its weights' rms."""
 _MIN_INITIAL_RMS: Final = 0.02
@@ -93,18 +95,21 @@ class NoiseTolerance:
 
     Attributes:
         weight_rms: The root mean square of its weights, without moving statistics.
+        kernel_scale: The noise per weight at which the relative errors of all kernels add up to 1 in quadrature.
         least_noise: As in `ClipState`, and infinite for random weights.
         noisy_steps: As in `ClipState`.
     """
 
     weight_rms: float
+    kernel_scale: float
     least_noise: float
     noisy_steps: int = 0
 
     @classmethod
     def of(cls, file: bytes, card: ModelCard, clips: ClipState | None = None) -> Self:
         """Return the tolerance of a model file. ``clips`` is the state of its version, if it has one."""
-        weight_rms = rms(read_weights(file, card.table)[_trainable(card)])
+        weights = read_weights(file, card.table)
+        weight_rms = rms(weights[_trainable(card)])
         if clips is not None and clips.measured:
             # Only rounds without DP measure clips, so they have trained this model.
             least_noise = 0.0
@@ -114,14 +119,19 @@ class NoiseTolerance:
             least_noise = math.inf
         else:
             least_noise = 0.0
-        return cls(weight_rms=weight_rms, least_noise=least_noise, noisy_steps=clips.noisy_steps if clips else 0)
+        return cls(
+            weight_rms=weight_rms,
+            kernel_scale=_kernel_scale(weights, card, weight_rms),
+            least_noise=least_noise,
+            noisy_steps=clips.noisy_steps if clips else 0,
+        )
 
     def largest_clip(self, privacy: Privacy, cohort: Cohort) -> float:
         """Return the largest clip whose noise the model tolerates, as an L2 norm in the units of the weights."""
         noise = cohort.relative_noise(privacy)
         rounds = cohort.budget_rounds(privacy)
         # The noise of the rounds is independent, so it grows with the square root of their number.
-        trained = _TRAINED_NOISE_SHARE * self.weight_rms / math.sqrt(rounds)
+        trained = _TRAINED_NOISE_SHARE * self.kernel_scale / math.sqrt(rounds)
         # The noise itself raises the rms, so a constant share of it would grow exponentially in a long run.
         from_scratch_rounds = max(min(rounds, _FROM_SCRATCH_ROUNDS), self.noisy_steps)
         from_scratch = max(self.weight_rms, _MIN_INITIAL_RMS) / math.sqrt(from_scratch_rounds)
@@ -167,6 +177,15 @@ def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
     cosine = float(np.mean(mean * step)) / mean_rms / step_rms
     momentum = min(math.sqrt(max(1 - cosine**2, 0.0)), _MAX_MOMENTUM)
     return step_rms / mean_rms * math.sqrt((1 + momentum) / (1 - momentum))
+
+
+def _kernel_scale(weights: NDArray[np.float32], card: ModelCard, weight_rms: float) -> float:
+    """Each layer adds its relative error to the output's, so a deep model tolerates less than its rms suggests."""
+    kernels = [tensor for tensor in split_weights(weights, card.table) if tensor.ndim > 1]
+    if not kernels or not weight_rms:
+        return weight_rms
+    kernel_sizes = [max(rms(kernel.ravel()), _MIN_KERNEL_SHARE * weight_rms) for kernel in kernels]
+    return 1 / math.sqrt(sum(1 / size**2 for size in kernel_sizes))
 
 
 def _trainable(card: ModelCard) -> NDArray[np.bool_]:

@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy import planner
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import GatewayNoise
 from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.model.table import read_weights, split_weights
 from fleetfed.shared.patch.delta import rms
 
 pytest.importorskip("dp_accounting")
@@ -51,6 +51,14 @@ def train(start: Run, rounds: int = 1, *, devices: int = 12, sites: int = 1, **s
     return simulate(start, data, rounds, device_labels=labels, trainer=lambda *_: Fixed(trained(1e-5)), **settings)
 
 
+def kernel_error(before: Run, after: Run) -> float:
+    """Return the noise relative to each kernel's own rms, summed over the kernels in quadrature."""
+    weights = read_weights(before.model, CARD.table)
+    noise = rms(read_weights(after.model, CARD.table) - weights)
+    kernels = [tensor.ravel() for tensor in split_weights(weights, CARD.table) if tensor.ndim > 1]
+    return math.hypot(*(noise / rms(kernel) for kernel in kernels))
+
+
 def noise_share(before: Run, after: Run) -> float:
     weights = read_weights(before.model, CARD.table)
     return rms(read_weights(after.model, CARD.table) - weights) / rms(weights)
@@ -68,28 +76,28 @@ def noise_share(before: Run, after: Run) -> float:
 )
 def test_first_dp_round_lowers_the_clip_to_fit_the_noise(working: Run, settings: dict[str, Any]) -> None:
     run = train(working, **settings)
-    assert noise_share(working, run) == pytest.approx(ROUND_SHARE, rel=0.08)
+    assert kernel_error(working, run) == pytest.approx(ROUND_SHARE, rel=0.08)
     assert run.history[-1]["limits"] == ("noise_clip",)
     assert "the clip was lowered" in run.warnings[0]
 
 
 def test_configured_clip_is_kept_if_the_model_tolerates_its_noise(working: Run) -> None:
     run = train(working, privacy=PRIVACY | {"clip": 0.001})
-    assert noise_share(working, run) < ROUND_SHARE / 10
+    assert kernel_error(working, run) < ROUND_SHARE / 10
     assert run.history[-1]["limits"] == ()
 
 
 def test_step_is_scaled_down_if_few_devices_at_several_sites_answer(working: Run) -> None:
     privacy = PRIVACY | {"mechanism": "gateways"}
     run = train(working, sites=3, privacy=privacy, pace=lambda name, _: 0.0 if int(name) < 6 else None)
-    assert noise_share(working, run) == pytest.approx(ROUND_SHARE, rel=0.08)
+    assert kernel_error(working, run) == pytest.approx(ROUND_SHARE, rel=0.08)
     assert "noise_step" in run.history[-1]["limits"]
 
 
 @pytest.mark.parametrize("selection", [{"fraction": 0.25}, {"cohort_cap": 10}])
 def test_round_of_a_quarter_of_the_fleet_gets_half_the_noise(working: Run, selection: dict[str, Any]) -> None:
     run = train(working, devices=40, **selection)
-    assert 0.3 < noise_share(working, run) / ROUND_SHARE < 0.53
+    assert 0.3 < kernel_error(working, run) / ROUND_SHARE < 0.53
 
 
 class CustomMomentum:
@@ -106,7 +114,7 @@ class CustomMomentum:
 def test_server_optimizer_cannot_amplify_the_noise_of_a_budget(working: Run, name: str) -> None:
     server: Any = CustomMomentum() if name == "custom" else {"name": name, "learning_rate": 3.0}
     run = train(working, 16, devices=3, server=server, privacy=PRIVACY | {"participations": 16})
-    assert 0.15 < noise_share(working, run) < 0.3
+    assert 0.15 < kernel_error(working, run) < 0.3
 
 
 def test_untrained_model_keeps_its_larger_allowance_in_later_rounds(untrained: Run) -> None:

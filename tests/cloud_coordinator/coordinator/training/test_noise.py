@@ -21,7 +21,8 @@ PRIVACY = {"noise_multiplier": 20.0, "participations": 4}
 
 async def test_first_plan_has_the_lowered_clip_and_its_round_reports_that(world: World, north: ScriptedGateway) -> None:
     file, card = small_model()
-    tolerated_noise = 0.25 * rms(read_weights(file, card.table)) / math.sqrt(4)
+    kernel = read_weights(file, card.table)[: card.tensors[0].size]
+    tolerated_noise = 0.25 * rms(kernel) / math.sqrt(4)
     await world.ask(Command.ROUND_START, rounds=1, privacy=PRIVACY)
     assert clip_of(world.plan()[0].train) == pytest.approx(tolerated_noise * len(north.devices) / 20, rel=1e-3)
     await world.run_round(north)
