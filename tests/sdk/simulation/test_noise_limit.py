@@ -1,4 +1,4 @@
-"""The DP noise that reaches a model is limited, whoever adds it and whatever the server optimizer does."""
+"""Covers the limit on the DP noise in a model, whoever adds it and whatever the server optimizer does."""
 
 from __future__ import annotations
 
