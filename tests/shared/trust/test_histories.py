@@ -1,4 +1,4 @@
-"""No member goes back to an older policy or revocation list, in any order of events.
+"""Covers that no member goes back to an older policy or revocation list, in any order of events.
 
 The key directory, the coordinator's shared state and the devices' trust code are real. The attacker controls the
 network, and has the current online keys and every file that the owners have ever signed.
