@@ -47,7 +47,8 @@ def train(start: Run, rounds: int = 1, *, devices: int = 12, sites: int = 1, **s
     """Run rounds whose updates are negligible, so that the weights change only by noise."""
     labels = {str(number): {"site": str(number % sites)} for number in range(devices)}
     data = dict.fromkeys(labels, (np.zeros((4, *CARD.input_shape), np.float32), np.arange(4)))
-    settings = {"privacy": PRIVACY, "minimum_cohort": 2, "workers": 1, "progress": False} | settings
+    defaults: dict[str, Any] = {"privacy": PRIVACY, "minimum_cohort": 2, "workers": 1, "progress": False}
+    settings = defaults | settings
     return simulate(start, data, rounds, device_labels=labels, trainer=lambda *_: Fixed(trained(1e-5)), **settings)
 
 

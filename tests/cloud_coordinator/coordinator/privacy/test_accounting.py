@@ -323,7 +323,7 @@ def test_epsilon_upper_bound_includes_cost_of_earlier_settings() -> None:
     for number in range(41, 92):
         account = account.after(second, number)
         said = accounting.statement(private, account)
-        assert said.epsilon <= said.epsilon_at_most * (1 + 1e-9)
+        assert said.epsilon_spent <= said.epsilon_at_most * (1 + 1e-9)
     assert said.epsilon == pytest.approx(said.epsilon_at_most)
     assert said.epsilon_at_most > private.epsilon
 
