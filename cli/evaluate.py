@@ -69,10 +69,9 @@ def describe(row: RoundRow) -> list[str]:
         values = "".join(f"{each.metric} {each}, " for each in found if each)
         lines = [f"{what}: {values}loss {row.holdout_loss:.4g}, {examples}"]
     if scores := row.comparison:
-        newer, older = scores.versions
         lines.append(
-            f"version {newer} scores {scores.newer:.4g} and release {older} scores {scores.older:.4g}: "
-            f"better on {scores.better} of {scores.devices} devices, worse on {scores.worse}"
+            f"{scores.metric} on the same examples: {scores.candidate:.4g} for version {row.evaluates}, "
+            f"{scores.release:.4g} for release {scores.release_version}"
         )
     if drift := row.drift:
         distances = f"labels {drift.labels:.2f}, inputs {drift.inputs:.2f}"

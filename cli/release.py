@@ -20,9 +20,8 @@ from fleetfed.shared.trust.device_names import with_name
 def release() -> None:
     """Control which model version applications use.
 
-    Devices train on every version, but a version is released to applications only if it is no worse than earlier
-    releases. With secure aggregation, this check needs a validation set or at least three sums. Otherwise, only a
-    version whose score has collapsed is held back.
+    Devices train on every version, but a version is released to applications only if it is no worse than the active
+    release on the same examples. These are the validation set, or else the devices' held-out examples.
     """
 
 
@@ -30,7 +29,7 @@ def release() -> None:
 @control_options
 @output.json_option
 def list_(config: Path, timeout: float, as_json: bool) -> None:
-    """List the releases, latest first, and how far each has come.
+    """List the releases and the rejected candidates, with their scores.
 
     A device may hold back a release that it has received. By default, it does not report that.
     """
@@ -90,7 +89,7 @@ def rollback(reason: str, config: Path, timeout: float, as_json: bool) -> None:
     Devices switch to that release even if they held it back before. Training continues from the latest version. To roll
     back training too, use `fleetfed model rollback`.
 
-    An untrained or collapsed release is rejected. To use it anyway, name it with `fleetfed release promote`.
+    An untrained or unusable release is rejected. To use it anyway, name it with `fleetfed release promote`.
     """
     _show(ask(config, commands.RollBackRelease(reason=reason), timeout=timeout), as_json)
 
@@ -111,24 +110,27 @@ def _show(result: ReleaseList, as_json: bool) -> None:
     if as_json:
         output.print_json(result)
         return
-    output.table(
-        ("version>", "state", "since", "score>", "on devices", "for", "held back by", "reason"),
+    rejected = [(row.version, "rejected", "-", *_scores(row.comparison), "-", "-", "") for row in result.rejected]
+    released = [
         (
-            (
-                row.version,
-                row.state.replace("_", " "),
-                output.when(row.decided),
-                "-" if row.score is None else f"{row.score:.4g}",
-                _comparison(row.comparison),
-                _devices(row),
-                aborts.tally(row.held_back or {}) or "-",
-                row.reason,
-            )
-            for row in result.releases
-        ),
+            row.version,
+            row.state,
+            output.when(row.decided),
+            *_scores(row.comparison, row.score),
+            _devices(row),
+            aborts.tally(row.held_back or {}) or "-",
+            row.reason or ("passed the gate" if row.comparison else "not compared"),
+        )
+        for row in result.releases
+    ]
+    output.table(
+        ("version>", "state", "since", "score>", "compared with", "for", "held back by", "reason"),
+        [*rejected, *released],
         empty="no version has been released yet",
         spare=("since", "for"),
     )
+    if result.rejected:
+        console.print_lines(f"Version {result.rejected[0].version} was rejected, because {result.rejected[0].reason}.")
     for row in result.releases:
         if row.rollout is not None:
             print(f"Version {row.version}: received by {row.rollout.received:,} of {row.rollout.devices:,} devices.")
@@ -153,9 +155,11 @@ def _show_behind(result: ReleaseList, config: Path) -> None:
         print("A device may hold back a release that it has received. By default, that stays private.")
 
 
-def _comparison(scores: ComparisonRow | None) -> str:
-    """Describe how a release and the one before it scored on the devices' held-out examples."""
-    return "-" if scores is None else f"{scores.newer:.4g} after {scores.older:.4g} ({scores.devices} devices)"
+def _scores(comparison: ComparisonRow | None, score: float | None = None) -> tuple[str, str]:
+    """Return the score of a version, and that of the release that it was compared with."""
+    if comparison is None:
+        return "-" if score is None else f"{score:.4g}", "-"
+    return f"{comparison.candidate:.4g}", f"{comparison.release:.4g} (version {comparison.release_version})"
 
 
 def _devices(row: ReleaseRow) -> str:

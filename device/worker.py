@@ -421,7 +421,7 @@ class TrainingWorker:
         if self._process is not None:
             self._process.renew()
         self._repeat_pause = min(2 * self._repeat_pause, _LONGEST_PAUSE)
-        job = replace(job, model=model, latest=math.inf, finish=threading.Event(), compared=())
+        job = replace(job, model=model, latest=math.inf, finish=threading.Event(), release=None)
         with suppress(ProcessFailedError):
             if isinstance(result := self._run_job(job, cancel), TrainingDone):
                 self._count(job, result)
@@ -456,7 +456,7 @@ class TrainingWorker:
         assert failed is not None
         if isinstance(failed, work.ModelWork):
             card, model = self.latest or (failed.card, failed.model)
-            failed = replace(failed, card=card, model=model, until=math.inf, latest=math.inf, compared=())
+            failed = replace(failed, card=card, model=model, until=math.inf, latest=math.inf, release=None)
         try:
             run_on(self._trainer, failed, self._cancel_when_overdue(pause))
         except ProcessFailedError as error:

@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, profile_analytics
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.models import zoo
-from fleetfed.shared.aggregate.analytics import decode_analytics, encode_analytics
+from fleetfed.shared.aggregate.profile import decode_analytics, encode_analytics
 from fleetfed.shared.data.dataset import Dataset
 
 CARD: Final = zoo.load("digits").card

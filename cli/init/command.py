@@ -45,8 +45,8 @@ _TOO_FEW = """\
 Updates are masked, so no round opens until {cohort} devices have joined.
 A fleet of one needs --minimum-cohort 1: see "Start again" in docs/how-to/one-machine.md."""
 _NO_VALIDATION = """
-This fleet has no validation set (--validation). The devices' scores keep a collapsed model from being released.
-Only a validation set protects releases from an attacker, or under differential privacy."""
+This fleet has no validation set (--validation). Devices compare each release candidate with the active release.
+Only a validation set protects releases from wrong labels or an attacker, or under differential privacy."""
 
 
 @click.command(

@@ -18,14 +18,12 @@ from fleetfed.device.purposes.jobs import EvaluationJob, QueryJob
 from fleetfed.device.reporting.round_log import Recorder
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceMachine
-from fleetfed.device.serving.applications import files_to_compare
-from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.update import TrainingJob
 from fleetfed.device.worker import RoundLost, TrainingWorker
-from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import DeclineReason
 
@@ -46,7 +44,6 @@ class InstructionExecutor:
         announcer: Publishes the presence.
         recorder: Records outcomes.
         readiness: Tracks the ``[ready]`` conditions and the owner's pause.
-        released: Has the model versions that an analytics query may compare.
         on_declined: Queues the result of a training that may not start.
 
     Attributes:
@@ -67,7 +64,6 @@ class InstructionExecutor:
         announcer: Announcer,
         recorder: Recorder,
         readiness: ReadinessTracker,
-        released: ReleaseDirectory,
         on_declined: Callable[[events.TrainingDeclined], None],
     ) -> None:
         self._config = config
@@ -81,7 +77,6 @@ class InstructionExecutor:
         self._announcer = announcer
         self._recorder = recorder
         self._readiness = readiness
-        self._released = released
         self._on_declined = on_declined
         self.machine = self._make_machine()
         self.has_contributed = False
@@ -210,9 +205,15 @@ class InstructionExecutor:
             self._recorder.on_training_started(plan)
             self._worker.start(QueryJob(order.plan))
             return
-        if not self._trust.verifier.policy.allows_card(order.model.card):
+        policy = self._trust.verifier.policy
+        if not policy.allows_card(order.model.card):
             detail = "the policy no longer allows this model card"
             self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.POLICY, detail))
+            return
+        try:
+            release = self._store.release_to_score(plan.compare, order.model, policy) if plan.compare else None
+        except RemoteProtocolError as error:
+            self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.NO_MODEL, str(error)))
             return
         self._recorder.on_training_started(plan)
         # Examples stay new until they are trained on.
@@ -222,9 +223,7 @@ class InstructionExecutor:
         job = kind.of(order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed)
         slack = (plan.deadline - self._trust.clock()) / 1000 - plan.seconds
         latest = time.monotonic() + job.seconds + max(slack, 0.0)
-        job = dataclasses.replace(job, latest=latest, has_floor=self._trust.receiver.floor is not None)
-        if plan.analytics is not None:
-            job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))
+        job = dataclasses.replace(job, latest=latest, release=release, has_floor=self._trust.receiver.floor is not None)
         self._worker.start(job)
 
     def _sign_update(self, order: events.SignUpdate) -> Answer:

@@ -189,7 +189,6 @@ class DeviceRuntime:
             announcer=self._announcer,
             recorder=recorder,
             readiness=self._readiness,
-            released=self._releases.directory,
             on_declined=self._queue.put,
         )
         self._sync = ModelSync(
@@ -373,6 +372,7 @@ class DeviceRuntime:
         self._check_clock()
         self._check_silence()
         self._fire_timers()
+        self._fetch_compared_release()
         self._report_reading()
         self._report_unknown_release()
         self._announce_readiness()
@@ -573,6 +573,11 @@ class DeviceRuntime:
         self._on_model(self._applications.update(self._clock(), reuse=reuse))
         # This does not wait for the release's check, whose duration depends on the device's examples.
         self._presence.release = self._store.received_release
+
+    def _fetch_compared_release(self) -> None:
+        plan = self._executor.machine.plan
+        if plan and self._executor.machine.awaits_release and self._applications.fetch_compared(plan, self._clock()):
+            self._executor.handle(events.ReleaseSettled(plan.round))
 
     def _on_release_state(self, release: ReleaseState) -> None:
         """Report which version applications use, and why it is not the latest."""

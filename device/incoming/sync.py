@@ -110,6 +110,15 @@ class ModelSync:
         """Whether objects are being downloaded now."""
         return self._download is not None and self._retry_at is None
 
+    @property
+    def active_release(self) -> Release | None:
+        """The manifest's release for all devices outside a canary, or None."""
+        return next((release for release in self.releases if not release.is_canary), None)
+
+    def has_rejected(self, release: Release) -> bool:
+        """Return whether the download of this release was unusable, and waits for another attempt."""
+        return release == self._release and self._retry_at is not None
+
     def next_deadline(self) -> int | None:
         """Return when to call `on_timer`, in unix milliseconds; None for never."""
         if self._retry_at is not None:
@@ -153,6 +162,7 @@ class ModelSync:
         try:
             held = self._check(manifest)
             self.releases = manifest.releases
+            self._store.keep_active(self.active_release)
             if held:
                 return None
         except RemoteProtocolError as error:

@@ -55,6 +55,9 @@ class DifferentialPrivacy(PrivacyRules):
 
     def check(self) -> None:
         """Reject a plan whose settings cannot give the differential privacy that it promises."""
+        # This must precede the scoring, whose failure would be revealed without noise.
+        if self._plan.compare is not None:
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a DP round cannot compare its model with the release")
         try:
             check_privacy(self._plan)
         except ValueError as error:

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 
 from fleetfed.device.training.trainer import (
+    LACKS_EVALUATE,
     Evaluated,
     EvaluatingTrainer,
     Signals,
@@ -25,17 +26,16 @@ class Evaluate(ModelWork):
     def __call__(self, trainer: Trainer, signals: Signals) -> Contribution:
         """Return the measurements, or raise as `Trainer.train`."""
         task = self.task(Training(), signals)
-        comparison = self.compare(trainer, task)
-        found = evaluate_model(trainer, task)
-        scores = Contribution(holdout_examples=found.examples, holdout_score=found.score, holdout_loss=found.loss)
-        return self.with_analytics(scores, trainer, task, comparison)
+        with self.same_examples(trainer):
+            scores = evaluate_model(trainer, task)
+            held = Contribution(holdout_examples=scores.examples, holdout_score=scores.score, holdout_loss=scores.loss)
+            return self.with_analytics(held, trainer, task, scores)
 
 
 def evaluate_model(trainer: Trainer, task: TrainingTask) -> Evaluated:
     """Measure the plan's model on the held-out examples, or raise as `Trainer.train`."""
     if not isinstance(trainer, EvaluatingTrainer):
-        detail = f"{type(trainer).__name__} has no evaluate() method. See docs/how-to/trainers.md"
-        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
+        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, f"{type(trainer).__name__} {LACKS_EVALUATE}")
     measured = trainer.evaluate(task)
     if not math.isfinite(measured.loss + measured.score):
         raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")

@@ -39,7 +39,7 @@ class EvaluationJob(ModelJob):
             rng=self.rng(0),
             until=time.monotonic() + self.seconds,
             latest=self.latest,
-            compared=self.compared,
+            release=self.release,
             counted=self.counted,
         )
 

@@ -111,6 +111,13 @@ class ModelUnavailable:
 
 
 @dataclass(frozen=True, slots=True)
+class ReleaseSettled:
+    """The release that this round's plan compares is on disk, or will not arrive."""
+
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingDone:
     """Training for the plan succeeded.
 
@@ -209,6 +216,7 @@ Event = (
     | CosignArrived
     | ModelInstalled
     | ModelUnavailable
+    | ReleaseSettled
     | TrainingDone
     | TrainingDeclined
     | AnswerStored

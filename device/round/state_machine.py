@@ -16,7 +16,8 @@ Rules (`docs/reference/protocol.md`, "Device"):
    end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
    It sends the same bytes again where the gateway lacks them.
 2. A plan waits for its model, which may be the latest one or the one before it. A plan that newer trust metadata may
-   allow waits for that metadata, until the link has been idle for `TRUST_WAIT`.
+   allow waits for that metadata, until the link has been idle for `TRUST_WAIT`. A plan that compares its model with
+   the release waits for that, too.
 3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
    does not answer the plan.
 4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until the result of
@@ -63,6 +64,7 @@ from fleetfed.device.round.events import (
     ReceiptArrived,
     RecordResult,
     RecordRound,
+    ReleaseSettled,
     ResultsArrived,
     ResumeSending,
     RoundEnded,
@@ -144,6 +146,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._labels = labels
         self._models = durable.models
         self._unavailable = ModelUnavailable(0, "")
+        self._release_settled_in = 0
         self._older = {each.plan: each for each in durable.undecided}
         self._results = Results()
         self._plan: SignedPlan | None = None
@@ -165,6 +168,14 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         """The latest plan; None before the first."""
         return None if self._plan is None else self._plan.plan
 
+    @property
+    def awaits_release(self) -> bool:
+        """Whether the plan cannot start before `ReleaseSettled`."""
+        plan = self.plan
+        if plan is None or plan.compare is None or self._defers_plans:
+            return False
+        return self.state is DeviceState.WAITING and plan.round != self._release_settled_in
+
     def _decide(self, event: Event, now: int) -> list[Instruction]:
         match event:
             case PlanArrived(plan, verdict):
@@ -176,6 +187,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._start_if_waiting(now)
             case ModelUnavailable():
                 self._unavailable = event
+                return self._start_if_waiting(now)
+            case ReleaseSettled(round_):
+                self._release_settled_in = round_
                 return self._start_if_waiting(now)
             case TrainingDone():
                 return self._on_trained(event, now) if self._is_training_for(event.plan) else []
@@ -370,10 +384,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if self._defers_plans or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
             return []
         model = self._find_model(plan)
-        if model is not None or plan.model is None:
+        if (model is not None and not self.awaits_release) or plan.model is None:
             self.state = DeviceState.TRAINING
             return [Train(signed, model, self._training_time(plan, now))]
-        if self._unavailable.version == plan.model_version:
+        if model is None and self._unavailable.version == plan.model_version:
             reason = DeclineReason.TOO_OLD if self._unavailable.too_old else DeclineReason.NO_MODEL
             return self._decline(signed, reason, self._unavailable.detail)
         return []
@@ -600,7 +614,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         # The arrival of model or cosignature is a separate event.
         begins = plan.opened - SLOW_CLOCK
         complete = self._find_model(plan) is not None and self._gateway_key(self._plan, begins) is not None
-        return begins if complete and not self._defers_plans else plan.deadline
+        return begins if complete and not self._defers_plans and not self.awaits_release else plan.deadline
 
     def _on_timer(self, now: int) -> list[Instruction]:
         if self.state is DeviceState.SENDING and self.answer is not None:

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.storage.records import HeldModel, model_of
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.selection import release_for
 
@@ -30,11 +29,6 @@ class Choice:
     card: ModelCard | None
     path: Path
     release: Release
-
-
-def model_of(release: Release) -> HeldModel:
-    """Return a release's model, as the store names it."""
-    return HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
 
 
 def choose(
@@ -71,15 +65,3 @@ def choose(
         if held.fleet_sha256 == release.sha256.hex():
             return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
     return Choice(model, store.card(model) if is_here else None, path, release)
-
-
-def files_to_compare(analytics: AnalyticsQuery, store: DeviceStore, directory: ReleaseDirectory) -> tuple[Path, ...]:
-    """Return the files of the two versions that an analytics query compares; empty unless both are on this device."""
-    current = directory.current()
-    files = {model.sha256.hex(): store.model_path(model) for model in store.models}
-    if current is not None:
-        for released in current.kept():
-            files[released.fleet_sha256] = released.fleet_model
-    wanted = [each.sha256.hex() for each in analytics.compare]
-    found = tuple(files[name] for name in wanted if name in files)
-    return found if len(found) == 2 else ()

@@ -8,10 +8,12 @@ from typing import Final
 
 from fleetfed.device.incoming.sync import ModelSync
 from fleetfed.device.round.events import ModelInstalled
-from fleetfed.device.serving.applications import Choice, choose, model_of
+from fleetfed.device.serving.applications import Choice, choose
 from fleetfed.device.serving.release import Releases
+from fleetfed.device.storage.records import model_of
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.worker import TrainingWorker
+from fleetfed.shared.wire.messages import Plan, Release
 from fleetfed.shared.wire.selection import release_for
 
 FIRST_PAUSE = 10_000
@@ -20,7 +22,7 @@ LONGEST_PAUSE: Final = 3_600_000
 
 
 class ApplicationUpdater:
-    """Follows the releases in the latest manifest.
+    """Follows the releases in the latest manifest, for applications and for plans that compare.
 
     Args:
         store: Holds the model files.
@@ -48,6 +50,7 @@ class ApplicationUpdater:
         self._choose = partial(choose, device=device, site=site, labels=labels)
         self._release_for = partial(release_for, device=device, site=site, labels=labels)
         self._scheduled: Choice | None = None
+        self._compared: Release | None = None
         self._retry_at = 0
         self._pause = FIRST_PAUSE
 
@@ -71,14 +74,17 @@ class ApplicationUpdater:
         if not reuse:
             self._keep_received()
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)
-        self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
+        missing = self._missing_for_plan() or (choice.release if choice and choice.card is None else None)
+        self._sync.cancel_release(unless=missing)
+        if missing is not None and (installed := self._sync.fetch_release(missing, now)):
+            return installed
         if choice is None:
             # A device that has started without a connection has no manifest, but its owner's labels still count.
             if self._releases.wants_examples:
                 self._worker.when_idle(self._releases.recalibrate)
             return None
         if choice.card is None:
-            return self._sync.fetch_release(choice.release, now)
+            return None
         if choice.path == self._store.model_path(choice.model):
             self._store.keep_release(choice.model)
         else:
@@ -93,6 +99,26 @@ class ApplicationUpdater:
             partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)
         )
         return None
+
+    def fetch_compared(self, plan: Plan, now: int) -> bool:
+        """Fetch the release that a plan compares. Return whether the wait is over, with or without the file.
+
+        The download outlasts the round, so that a slow link completes it for a later one.
+        """
+        assert plan.compare is not None
+        active = self._sync.active_release
+        if active is None or (active.version, active.sha256) != (plan.compare.version, plan.compare.sha256):
+            # The manifest may follow the plan. After a later decision, no manifest will name the plan's release.
+            return active is not None and active.decided > plan.opened
+        self._compared = active
+        if self._missing_for_plan() is None or self._sync.has_rejected(active):
+            return True
+        self._sync.cancel_release(unless=active)
+        return self._sync.fetch_release(active, now) is not None or self._sync.has_rejected(active)
+
+    def _missing_for_plan(self) -> Release | None:
+        active = self._sync.active_release
+        return active if active and active == self._compared and not self._store.has_files(model_of(active)) else None
 
     def _keep_received(self) -> None:
         """Record the manifest's release as received, if its file is in the store.

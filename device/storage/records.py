@@ -9,6 +9,7 @@ from typing import Annotated
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Millis, Positive
+from fleetfed.shared.wire.messages import Release
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,3 +102,8 @@ class DurableState:
     answer: Answer | None = None
     undecided: tuple[Answer, ...] = ()
     spending: PrivacySpending = field(default_factory=PrivacySpending)
+
+
+def model_of(release: Release) -> HeldModel:
+    """Return a release's model, as the store names it."""
+    return HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)

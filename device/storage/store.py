@@ -37,7 +37,7 @@ from typing import Annotated, Final
 
 from fleetfed.device.storage.ledger import Ledger, PrivacySpending
 from fleetfed.device.storage.outbox import RESTART_REMEDY, Outbox
-from fleetfed.device.storage.records import Answer, AnswerOutcome, DurableState, HeldModel
+from fleetfed.device.storage.records import Answer, AnswerOutcome, DurableState, HeldModel, model_of
 from fleetfed.shared.errors import (
     ConfigError,
     CorruptStateError,
@@ -48,7 +48,7 @@ from fleetfed.shared.errors import (
     UnreadableStateError,
 )
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.step import VersionPath, step_bound
+from fleetfed.shared.model.step import VersionPath, step_bound, step_rms
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.patch.delta import apply_patch, is_file_patch, target_of
 from fleetfed.shared.schema import Length, Range
@@ -58,6 +58,7 @@ from fleetfed.shared.system.mirrored_file import MirroredFile
 from fleetfed.shared.system.state_directory import check_format, make_task_directory, member_directory
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.analytics import ComparisonQuery
 from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
 from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
@@ -67,6 +68,8 @@ _log = logging.getLogger(__name__)
 
 _HEDGE: Final = 32
 _KEPT_OUTCOMES: Final = 8
+_CHECKED_RELEASES: Final = 8
+"""Releases for which the record holds that they passed the step bound. A rollback may return to one of them."""
 _MAX_FLOORS: Final = 16
 """Coordinators' keys for which the record holds how far they raised the floor."""
 _FORMAT: Final = 1
@@ -84,6 +87,8 @@ class _Record:
     spent: Count = 0
     floors: Annotated[dict[str, Count], Length(0, _MAX_FLOORS)] = field(default_factory=dict)
     received: Count = field(default=0, metadata=codec.SPARSE)
+    active: HeldModel | None = field(default=None, metadata=codec.SPARSE)
+    checked: Annotated[tuple[HeldModel, ...], Length(0, _CHECKED_RELEASES)] = field(default=(), metadata=codec.SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -270,11 +275,15 @@ class DeviceStore:
         before = self.models
         held = self._record.models
         release = self._record.release
-        unread = [] if older else [each for each in held[1:] if each != release]
+        active = self._record.active
+        unread = [] if older else [each for each in held[1:] if each not in (release, active)]
         intact = tuple(each for each in held if each in unread or self._is_intact(each))
         if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None
+        is_unverified = active not in (*intact, release)
+        if active and is_unverified and self.model_path(active).exists() and not self._is_intact(active):
+            self._disk.remove(self.model_path(active))
         self._record = replace(self._record, models=intact, release=release)
         self._missing_cards = {each.card for each in intact if not self.has_card(each.card)}
         return len(self.models) < len(before)
@@ -290,6 +299,45 @@ class DeviceStore:
         """Keep the file of a release until the next one, so that a version that is held back is not fetched again."""
         if model != self._record.release or model.version != self._record.received:
             self._write_record(replace(self._record, release=model, received=model.version))
+
+    def keep_active(self, release: Release | None) -> None:
+        """Keep the file of the fleet's active release for comparisons, whichever version applications use."""
+        active = model_of(release) if release else None
+        if active in self._record.models:
+            # This saves a write in every round. The file cannot be removed before the record's next write.
+            self._record = replace(self._record, active=active)
+            self._mark_checked()
+        elif active != self._record.active:
+            self._write_record(replace(self._record, active=active))
+
+    def _mark_checked(self) -> None:
+        """Note that the active release has passed the step bound. The record's next write makes that durable."""
+        record = self._record
+        if record.active is not None and record.active not in record.checked:
+            self._record = replace(record, checked=(record.active, *record.checked)[:_CHECKED_RELEASES])
+
+    def release_to_score(self, query: ComparisonQuery, model: HeldModel, policy: Policy) -> Path:
+        """Return the file of the release that a plan compares its ``model`` with.
+
+        A file that this device has not accepted as a version may be one step away from the model. Version numbers
+        allow no more, because the coordinator chooses them.
+
+        Raises:
+            RemoteProtocolError: `WRONG_MODEL` or `LARGE_STEP`.
+        """
+        release = HeldModel(version=query.version, sha256=query.sha256, card=model.card)
+        what = f"the compared version {query.version}"
+        if release != self._record.active:
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL, f"{what} is not the active release of this model")
+        if not self.has_files(release):
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL, f"the file of {what} is corrupt")
+        path = self.model_path(release)
+        if policy.largest_step and release not in self._record.checked and release.sha256 not in policy.models:
+            card = self.card(model)
+            moved = step_rms(map_file(self.model_path(model)), map_file(path), card.table, card.statistics)
+            step_bound(policy).check(moved, versions=1, what=what)
+            self._mark_checked()
+        return path
 
     @property
     def received_release(self) -> int:
@@ -417,6 +465,9 @@ class DeviceStore:
 
     def _commit_model(self, manifest: Manifest) -> HeldModel:
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
+        # A new device has nothing to measure a step from, so it accepts its first release like its first model.
+        if model == self._record.active or not self._record.models:
+            self._mark_checked()
         floor = max(self._record.floor, model.version)
         older = (each for each in self._record.models if each != model)
         self._write_record(replace(self._record, floor=floor, models=(model, *older)[:2]))
@@ -427,13 +478,14 @@ class DeviceStore:
         """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
 
         Its card must be on disk. The step bound does not apply, because no round trains a release.
+        `release_to_score` applies it before a round scores one.
 
         Raises:
             RemoteProtocolError: the file is corrupt, or does not match its card.
         """
         data = self.downloads.unpack(release.file)
         _check_sha256(hashlib.sha256(data).digest(), release.sha256, f"released version {release.version}")
-        model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
+        model = model_of(release)
         self._check_file(model.card, data)
         self._disk.write(self.model_path(model), data)
 
@@ -575,7 +627,7 @@ class DeviceStore:
         self._compact_outbox()
 
     def _remove_old_models(self) -> None:
-        kept = [model for model in (*self._record.models, self._record.release) if model is not None]
+        kept = [model for model in (*self._record.models, self._record.release, self._record.active) if model]
         self._remove_others(self._models, ".tflite", {model.sha256 for model in kept})
         if self._record.models:
             self._remove_others(self._cards, ".card", {model.card for model in kept})

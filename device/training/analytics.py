@@ -1,4 +1,4 @@
-"""Make the measurements that a plan's `AnalyticsQuery` asks for: comparison, counts, baseline and data profile.
+"""Make the measurements that a plan's `AnalyticsQuery` asks for: counts, baseline and data profile.
 
 A measurement that fails is left out. `contribution.check_contribution` decides whether the device then declines.
 """
@@ -6,8 +6,6 @@ A measurement that fails is left out. `contribution.check_contribution` decides 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -15,23 +13,18 @@ from numpy.typing import NDArray
 
 from fleetfed.device.training.trainer import (
     ExampleSource,
-    HeldBackError,
-    InterruptedCheckError,
-    MeasuringTrainer,
     PredictingTrainer,
     Trainer,
     TrainingCancelledError,
     TrainingTask,
 )
-from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import count_predictions
 from fleetfed.shared.model.table import FLOAT32
-from fleetfed.shared.wire.analytics import MAX_COMPARED, AnalyticsQuery, CountQuery
-from fleetfed.shared.wire.metric import Metric, worse_by
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
 
 _log = logging.getLogger(__name__)
 
@@ -40,38 +33,6 @@ _LATEST: Final = 1000
 _MAX_BYTES: Final = 1 << 20
 """Bytes of examples from which the inputs' statistics are estimated, if these are enough for `_MIN_ESTIMATED`."""
 _MIN_ESTIMATED: Final = 64
-
-
-def compare_versions(
-    trainer: Trainer, card: ModelCard, files: Sequence[Path], interrupted: Callable[[], bool]
-) -> Comparison | None:
-    """Score a newer and an older version on the same examples; return None if that is not possible.
-
-    Args:
-        trainer: measures them, if it is a `MeasuringTrainer`.
-        card: the model card of both versions.
-        files: the newer and the older one.
-        interrupted: returns whether to give up.
-    """
-    if not isinstance(trainer, MeasuringTrainer):
-        return None
-    try:
-        scores = np.array([trainer.measure(card, file, interrupted)[:MAX_COMPARED] for file in files], dtype=np.float64)
-    except InterruptedCheckError:
-        return None
-    except HeldBackError as error:
-        _log.warning("two versions cannot be compared, so the update lacks their scores: %s", error.detail)
-        return None
-    # The user's own trainer may raise anything.
-    except Exception:  # noqa: BLE001
-        _log.exception("comparing two versions failed. The update is sent without their scores")
-        return None
-    largest = 1.0 if card.metric is Metric.ACCURACY else np.finfo(np.float32).max
-    if not scores.size or not ((scores >= 0) & (scores <= largest)).all():
-        return None
-    newer, older = map(float, scores.mean(axis=1))
-    loss = worse_by(older, newer, card.metric)
-    return Comparison(examples=scores.shape[1], newer=newer, older=older, better=int(loss < 0), worse=int(loss > 0))
 
 
 def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tuple[float, ...]:

@@ -24,8 +24,6 @@ class EmptyUpdateError(TrainingDeclinedError):
 def check_contribution(trained: Trained, plan: Plan) -> None:
     """Check that a training answers everything that the plan sums.
 
-    A comparison of two versions is optional. Only some devices have both, so ``same_work`` forbids it.
-
     Raises:
         TrainingDeclinedError: `CANNOT_ANSWER`. It is an `EmptyUpdateError` if no weight changed.
     """

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -54,9 +55,20 @@ class TrainingData:
         self._origin: tuple[object, ...] = ()
         self._notes: tuple[str, ...] = ()
         self._problem: tuple[DataProblem, str] | None = None
+        self._reads_once = False
+        self._is_pinned = False
         # A function's examples are not on disk, and nothing tells when they are deleted. Their features stay in memory.
         file = None if config.function else config.features
         self._features = FeatureCache(FeatureStore(file, config) if file else None)
+
+    @contextmanager
+    def read_once(self) -> Iterator[None]:
+        """Repeat the result of the first `read` in this block, even if the source is a sensor or changes."""
+        self._reads_once = True
+        try:
+            yield
+        finally:
+            self._reads_once = self._is_pinned = False
 
     @READING.timed()
     def read(self, card: ModelCard | None, *, allow_missing: bool = False) -> tuple[Dataset, Dataset]:
@@ -72,7 +84,9 @@ class TrainingData:
         config = replace(self.config, allow_missing=allow_missing)
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
         origin = (sources.stamp(config), allow_missing, card)
-        if config.function or origin != self._origin or not self._is_settled:
+        is_stale = not self._is_pinned and (config.function or origin != self._origin)
+        self._is_pinned = self._reads_once
+        if is_stale or not self._is_settled:
             # Old and new examples may not fit into the memory together.
             self._parts = None
             self._problem = None

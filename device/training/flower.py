@@ -126,7 +126,7 @@ class FlowerTrainer:
             holdout_score=after.score,
             holdout_loss=after.loss,
             before_score=before.score,
-            before_loss=before.loss,
+            before_loss=before.loss if before.examples == after.examples else None,
         )
 
     def evaluate(self, task: TrainingTask) -> Evaluated:

@@ -11,12 +11,12 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import FleetFedError, HeldBack
 from fleetfed.shared.model.arrays import Array
@@ -27,6 +27,8 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
 """The card's metric for each example, shape (n,)."""
+LACKS_EVALUATE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
+"""The end of a decline's detail. A device recognizes it in the reply of a FaaS function, so it must not change."""
 
 
 class HeldBackError(FleetFedError):
@@ -130,7 +132,7 @@ class Trained:
             metric and loss on them. All are 0 without such examples.
         before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model's scores instead.
-        holdout_baseline, comparison, profile, counts: The answers to the analytics query, filled in by the device.
+        holdout_baseline, comparison, profile, counts, release_counts: The analytics, filled in by the device.
         weight: The update's weight, filled in by the device. 0 uses ``examples``.
     """
 
@@ -149,6 +151,7 @@ class Trained:
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
     counts: tuple[float, ...] = ()
+    release_counts: tuple[float, ...] = ()
     weight: int = 0
 
     @classmethod
@@ -223,7 +226,7 @@ class Evaluated:
 
 @runtime_checkable
 class EvaluatingTrainer(Protocol):
-    """An optional trainer interface for evaluation rounds."""
+    """An optional trainer interface for evaluation rounds, and for comparing a version with the release."""
 
     def evaluate(self, task: TrainingTask) -> Evaluated:
         """Measure the task's model on this device's held-out examples, without training.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -11,11 +12,14 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig
-from fleetfed.device.training.analytics import compare_versions, count_holdout, measure_baseline, profile_data
+from fleetfed.device.training.analytics import count_holdout, measure_baseline, profile_data
 from fleetfed.device.training.calibrate import calibrate_classifier, calibrate_detector, calibrate_machines
+from fleetfed.device.training.comparison import cannot_compare, compare, for_scoring
+from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer, measure
 from fleetfed.device.training.trainer import (
+    Evaluated,
     ExampleSource,
     MeasuringTrainer,
     Scores,
@@ -25,7 +29,6 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.device.training.written_back import open_as_application, written_back
-from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.reading import READING
@@ -35,12 +38,9 @@ from fleetfed.shared.model.probe import probe
 from fleetfed.shared.model.runtime import load_runtime
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import Plan, Training
-from fleetfed.shared.wire.metric import worse_by
+from fleetfed.shared.wire.metric import COUNTED, worse_by
 
 _Result = TypeVar("_Result", Trained, Contribution)
-
-_FOR_COMPARING = 0.25
-"""Part of the training time after which a device gives up comparing two versions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +50,7 @@ class ModelWork:
     Attributes:
         plan: the plan.
         card, model, rng, until, counted: as in `TrainingTask`.
-        compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
+        release: the file of the release that the plan compares its model with, or None.
         latest: the limit of ``until``, however long the start is postponed, because of the round's deadline.
     """
 
@@ -59,7 +59,7 @@ class ModelWork:
     model: Path
     rng: np.random.Generator
     until: float
-    compared: tuple[Path, ...]
+    release: Path | None = None
     counted: tuple[int, ...] = ()
     latest: float = math.inf
 
@@ -86,26 +86,27 @@ class ModelWork:
             time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= until(),
         )
 
-    def compare(self, trainer: Trainer, task: TrainingTask, *, reserved: float = 0.0) -> Comparison | None:
-        """Compare two versions if the plan asks for that. Give up when only ``reserved`` seconds are left."""
-        if not self.compared:
-            return None
-        return compare_versions(
-            trainer, self.card, self.compared, lambda: task.cancelled() or task.time_is_up(reserved)
-        )
+    def same_examples(self, trainer: Trainer) -> AbstractContextManager[None]:
+        """Return a block in which the configured examples do not change, if the plan compares versions."""
+        data = getattr(trainer, "data", None)
+        return data.read_once() if self.release and isinstance(data, TrainingData) else nullcontext()
 
-    def with_analytics(
-        self, result: _Result, trainer: Trainer, task: TrainingTask, comparison: Comparison | None
-    ) -> _Result:
-        """Return a result with the answers to the plan's analytics query."""
+    def with_analytics(self, result: _Result, trainer: Trainer, task: TrainingTask, scores: Evaluated) -> _Result:
+        """Return a result with the answers to the plan's analytics query. ``scores`` are those of the plan's model."""
         plan = self.plan
         if plan.counts is not None:
-            result = replace(result, counts=count_holdout(trainer, task, plan.counts))
+            result = replace(result, counts=count_holdout(trainer, for_scoring(task), plan.counts))
+            if self.release and result.counts and plan.analytics and plan.analytics.release_counts:
+                counts = count_holdout(trainer, for_scoring(replace(task, model=self.release)), plan.counts)
+                if counts[:1] != result.counts[:1]:
+                    raise cannot_compare("predict_holdout() failed, or returned another number of targets")
+                result = replace(result, release_counts=counts)
+        if self.release and plan.compare and plan.compare.metric not in COUNTED:
+            # A custom trainer may measure differently while it trains, so it evaluates both versions in the same way.
+            known = scores if type(trainer) is TfliteTrainer else None
+            result = replace(result, comparison=compare(trainer, task, self.release, plan.compare.metric, known=known))
         if plan.analytics is not None and plan.analytics.baseline:
             result = replace(result, holdout_baseline=measure_baseline(trainer, self.card))
-        # A device without held-out examples has compared the versions on examples that they were trained on.
-        if comparison is not None and result.holdout_examples:
-            result = replace(result, comparison=comparison)
         if plan.analytics is not None and plan.analytics.features:
             result = replace(result, profile=profile_data(trainer, self.card, plan.analytics))
         return result
@@ -120,9 +121,10 @@ class Train(ModelWork):
     def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
         """Return the result, or raise as `Trainer.train`."""
         task = self.task(self.training, signals)
-        # This comes before the training, which takes all the time that is left.
-        comparison = self.compare(trainer, task, reserved=(1 - _FOR_COMPARING) * self.plan.seconds)
-        return self.with_analytics(trainer.train(task), trainer, task, comparison)
+        with self.same_examples(trainer):
+            trained = trainer.train(task)
+            before = Evaluated(trained.before_loss or 0.0, trained.before_score, trained.holdout_examples)
+            return self.with_analytics(trained, trainer, task, before)
 
 
 @dataclass(frozen=True, slots=True)

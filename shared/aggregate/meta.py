@@ -15,9 +15,11 @@ log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 baseline (2 words)    if the plan's query asks for them: holdout_examples and holdout_score of the trivial baseline
-analytics             the answers to the plan's query, if it has one (`fleetfed.shared.aggregate.analytics`)
-answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
+comparison (3 words)  if it asks for them: holdout_examples, and the summed scores of the plan's model and the release
+profile               the data profile, if it asks for one (`fleetfed.shared.aggregate.profile`)
+release_counts        the release's counts of predictions, instead of ``comparison`` if the metric needs them
 counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
+answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
@@ -35,23 +37,18 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from itertools import accumulate, pairwise
+from typing import Final, NamedTuple
 
 import numpy as np
 
-from fleetfed.shared.aggregate.analytics import (
-    Comparison,
-    ProfileSum,
-    analytics_words,
-    decode_analytics,
-    encode_analytics,
-)
 from fleetfed.shared.aggregate.answers import ANSWERS
 from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_counts, level_counts
 from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.profile import ProfileSum, decode_profile, encode_profile, profile_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.counts import Counts
-from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Metric
 
@@ -66,8 +63,23 @@ _BLINDED: Final = 1 << 36
 _SCALARS: Final = 8
 _WORK_SPAN: Final = 64
 BASELINE_WORDS: Final = 2
+COMPARISON_WORDS: Final = 3
 PRIVATE_WORDS: Final = 1
 """The number of meta words under differential privacy."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The scores of a plan's model and of the active release on the same held-out examples, of one device or of many.
+
+    Attributes:
+        examples: The number of these examples.
+        candidate, release: The mean of the compared metric for each version.
+    """
+
+    examples: int
+    candidate: float
+    release: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,9 +96,11 @@ class Contribution:
         holdout_baseline: the trivial baseline's mean error on them; None if it was not measured.
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
-        comparison, profile: answers to the plan's analytics query, as `encode_analytics` takes them.
+        comparison: both scores of the plan's comparison; None if the device has neither.
+        profile: the data profile, as `encode_profile` takes it.
         answer: the words that answer a data query.
-        counts: the counts of predictions, as `encode_counts` takes them.
+        counts, release_counts: the counts of predictions of the plan's model and of the release, as
+            `encode_counts` takes them.
     """
 
     weight: int = 1
@@ -102,14 +116,13 @@ class Contribution:
     profile: tuple[float, ...] = ()
     answer: tuple[int, ...] = ()
     counts: tuple[float, ...] = ()
+    release_counts: tuple[float, ...] = ()
 
 
 class Report(Enum):
     """The parts of a `MetaSum` on which decisions rest."""
 
-    TRAINING = auto()
     HOLDOUT = auto()
-    COMPARISON = auto()
     PROFILE = auto()
 
 
@@ -130,7 +143,7 @@ class MetaSum:
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
-        comparison, profile, counts: answers to the plan's analytics query; None if no device gave one.
+        comparison, profile, counts, release_counts: answers to the plan's analytics query; None if no device gave one.
         answer: the summed answers to a data query.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
@@ -150,7 +163,19 @@ class MetaSum:
     profile: ProfileSum | None = None
     answer: tuple[int, ...] = ()
     counts: Counts | None = None
+    release_counts: Counts | None = None
     unconfirmed: frozenset[Report] = frozenset()
+
+
+class _Sections(NamedTuple):
+    """The positions of the optional words. A slice is empty if the plan does not ask for its words."""
+
+    baseline: slice
+    comparison: slice
+    profile: slice
+    release_counts: slice
+    counts: slice
+    answer: slice
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,24 +214,22 @@ class MetaLayout:
         return ANSWERS[self.query.kind].words(self.query) if self.query else 0
 
     @property
-    def _counts(self) -> CountQuery | None:
-        return None if self.analytics is None else self.analytics.counts
+    def _asked(self) -> AnalyticsQuery:
+        return self.analytics or AnalyticsQuery()
 
     @property
-    def _has_baseline(self) -> bool:
-        return self.analytics is not None and self.analytics.baseline
-
-    @property
-    def _baseline(self) -> slice:
-        start = meta_words(len(self.sizes))
-        return slice(start, start + BASELINE_WORDS * self._has_baseline)
+    def _sections(self) -> _Sections:
+        lengths = (*_analytics_lengths(self._asked), self._answer_words)
+        edges = accumulate(lengths, initial=meta_words(len(self.sizes)))
+        return _Sections(*(slice(start, stop) for start, stop in pairwise(edges)))
 
     @property
     def _holdout_groups(self) -> list[slice]:
         """The groups of words that consist of a number of held-out examples, followed by sums over these."""
         if self.private:
             return []
-        return [_HOLDOUT, self._baseline] if self._has_baseline else [_HOLDOUT]
+        sections = self._sections
+        return [group for group in (_HOLDOUT, sections.baseline, sections.comparison) if group.stop > group.start]
 
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
@@ -237,6 +260,7 @@ class MetaLayout:
             raise ValueError(
                 f"the answer has {len(c.answer)} words, expected {self._answer_words} between 0 and {_WORD_CAP}"
             )
+        asked = self._asked
         words = [
             1,
             c.weight,
@@ -248,10 +272,12 @@ class MetaLayout:
             round(min(math.log2(max(c.weight * c.examples, 1)), _WORK_SPAN) * _LOG_UNIT),
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
-            *(_encode_baseline(c) if self._has_baseline else ()),
-            *(() if self.analytics is None else encode_analytics(self.analytics, c.comparison, c.profile)),
+            *(_encode_baseline(c) if asked.baseline else ()),
+            *_encode_comparison(asked, c.comparison),
+            *encode_profile(asked, c.profile),
+            *encode_counts(asked.release_counts, c.release_counts),
+            *encode_counts(asked.counts, c.counts),
             *c.answer,
-            *encode_counts(self._counts, c.counts),
         ]
         return np.array(words, dtype=np.uint64)
 
@@ -271,8 +297,8 @@ class MetaLayout:
         if self.private:
             return self._decode_private(int(words[0]), count)
         values = [int(word) for word in words]
-        end = self.words - count_words(self._counts)
-        values, counted = values[:end], values[end:]
+        asked = self._asked
+        sections = self._sections
         n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
         t = len(self.sizes)
         clipped = values[_SCALARS : _SCALARS + t]
@@ -287,11 +313,7 @@ class MetaLayout:
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
             _check(f"clipped[{i}]", value, 0, n * size)
             _check(f"log2_rms[{i}]", log, 0, n * _LOG_SPAN * _LOG_UNIT)
-        comparison = profile = None
-        if self.analytics is not None:
-            answers = values[self._baseline.stop :]
-            comparison, profile = decode_analytics(self.analytics, answers, count=n, metric=self.metric)
-        answer = tuple(values[meta_words(t) :]) if self.query else ()
+        answer = tuple(values[sections.answer])
         if self.query:
             ANSWERS[self.query.kind].check(self.query, answer, count=n)
         return MetaSum(
@@ -302,14 +324,15 @@ class MetaLayout:
             holdout_examples=held,
             holdout_score=score / _FIXED / held if held else None,
             holdout_loss=loss / _FIXED / held if held else None,
-            holdout_baseline=_decode_baseline(values[self._baseline], held, n) if self._has_baseline else None,
+            holdout_baseline=_decode_baseline(values[sections.baseline], held, n) if asked.baseline else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
             log2_rms=tuple(log / _LOG_UNIT / n + _LOG_LOW for log in logs),
             work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
-            comparison=comparison,
-            profile=profile,
+            comparison=_decode_comparison(asked, values[sections.comparison], n),
+            profile=decode_profile(asked, values[sections.profile], count=n),
             answer=answer,
-            counts=decode_counts(self._counts, counted, count=n),
+            counts=decode_counts(asked.counts, values[sections.counts], count=n),
+            release_counts=decode_counts(asked.release_counts, values[sections.release_counts], count=n),
         )
 
     def blind_missing_holdout(self, words: Words, randomness: Callable[[int], bytes]) -> Words:
@@ -317,7 +340,7 @@ class MetaLayout:
 
         Zeros would count toward the cohort, and expose the scores of the devices that have such examples. One uniform
         word makes the sum's word uniform, so a sum shows held-out scores only if they come from all of its devices.
-        The baseline's words are blinded separately, because some trainers have scores but no baseline.
+        The baseline and the comparison are blinded separately, because some trainers have scores but lack these.
 
         Args:
             words: uint64 of shape (words,). Not changed.
@@ -345,9 +368,10 @@ class MetaLayout:
             total: sum of the words, uint64 of shape (words,).
             each: the words of every contribution in it.
         """
-        if size := count_words(self._counts):
-            total = np.concatenate((total[:-size], level_counts([words[-size:] for words in each])))
         levelled = total.copy()
+        for group in (self._sections.release_counts, self._sections.counts):
+            if group.stop > group.start:
+                levelled[group] = level_counts([words[group] for words in each])
         for group in self._holdout_groups:
             levelled[group] = _level(total[group], [words[group] for words in each])
         return levelled
@@ -376,8 +400,19 @@ def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
     """Return M for a model of this many tensors, in a plan with this analytics query."""
     words = _SCALARS + 2 * tensors
     if analytics is not None:
-        words += BASELINE_WORDS * analytics.baseline + analytics_words(analytics) + count_words(analytics.counts)
+        words += sum(_analytics_lengths(analytics))
     return words
+
+
+def _analytics_lengths(analytics: AnalyticsQuery) -> tuple[int, ...]:
+    """Return the lengths of the answers to an analytics query, in the order of `_Sections`."""
+    return (
+        BASELINE_WORDS * analytics.baseline,
+        COMPARISON_WORDS * analytics.compares_means,
+        profile_words(analytics),
+        count_words(analytics.release_counts),
+        count_words(analytics.counts),
+    )
 
 
 def _level(total: Words, each: Sequence[Words]) -> Words:
@@ -409,6 +444,28 @@ def _decode_baseline(words: Sequence[int], held: int, count: int) -> float | Non
     _check("baseline_error", error, 0, count * _WORD_CAP)
     # On other examples than the model's, it would not be comparable.
     return error / _FIXED / examples if 0 < examples == held else None
+
+
+def _encode_comparison(analytics: AnalyticsQuery, comparison: Comparison | None) -> tuple[int, ...]:
+    if not analytics.compares_means:
+        return ()
+    if comparison is None:
+        return (0,) * COMPARISON_WORDS
+    examples = comparison.examples
+    return examples, _fixed(comparison.candidate * examples), _fixed(comparison.release * examples)
+
+
+def _decode_comparison(analytics: AnalyticsQuery, words: Sequence[int], count: int) -> Comparison | None:
+    if analytics.compare is None or not words:
+        return None
+    examples, candidate, release = words
+    _check("compared_examples", examples, 0, count * _WORD_CAP)
+    largest = min(count, examples) * _WORD_CAP if analytics.compare.metric.lower_is_better else examples * _FIXED
+    _check("candidate_score", candidate, 0, largest)
+    _check("release_score", release, 0, largest)
+    if not examples:
+        return None
+    return Comparison(examples=examples, candidate=candidate / _FIXED / examples, release=release / _FIXED / examples)
 
 
 def _fixed(value: float) -> int:

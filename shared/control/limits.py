@@ -66,8 +66,8 @@ _WARNINGS: Final = {
     "progress. A malicious device can cause this too. To limit the traffic, set aggregation.update_bytes",
     Limit.PATCH: "the patch exceeds its budget even at the coarsest resolution. Raise aggregation.update_bytes, or use "
     "FedAvg as the server optimizer",
-    Limit.RELEASE: "applications do not get the latest versions, because these score worse than a release. If new data "
-    "is the cause, run `fleetfed release promote VERSION`, or raise release.tolerance",
+    Limit.RELEASE: "applications do not get the latest versions, because these score worse than the release. See "
+    "`fleetfed release list`",
 }
 
 

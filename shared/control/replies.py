@@ -57,15 +57,17 @@ class TrustStatus(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonRow(Reply):
-    """The scores of two versions on the same held-out examples; see `aggregate.analytics.Comparison`."""
+    """The scores of a version and of the release that was active, on the same examples.
 
-    versions: tuple[int, ...] = ()
-    devices: int
-    examples: int | None = None
-    newer: float
-    older: float
-    better: int
-    worse: int
+    Attributes:
+        held_out: Whether these are the devices' held-out examples instead of the validation set.
+    """
+
+    metric: str
+    candidate: float
+    release: float
+    release_version: int
+    held_out: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -447,17 +449,28 @@ class ReleaseRow(Reply):
 
 
 @dataclass(frozen=True, kw_only=True)
+class RejectedCandidate(Reply):
+    """A version that has not passed the release gate."""
+
+    version: int
+    comparison: ComparisonRow | None
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReleaseList(Reply):
     """The releases, latest first.
 
     Attributes:
         held: Whether automatic releases are on hold.
         every: The minimum number of versions between automatic releases; 0 if it is unknown.
+        rejected: The last candidates that were rejected since the latest release, latest first.
     """
 
     releases: tuple[ReleaseRow, ...]
     held: bool
     every: int = field(default=0, metadata=SPARSE)
+    rejected: tuple[RejectedCandidate, ...] = ()
 
 
 # --- The fleet --------------------------------------------------------------------------------------------------------

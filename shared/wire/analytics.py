@@ -10,11 +10,10 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE
 from fleetfed.shared.wire.fields import Bytes32, Positive
+from fleetfed.shared.wire.metric import COUNTED, Metric
 
 MAX_CLASSES: Final = 100
 MAX_CHANNELS: Final = 64
-MAX_COMPARED: Final = 100
-"""Most examples on which one device compares two versions."""
 MAX_FEATURES: Final = 1024
 MAX_LABELS: Final = 256
 MAX_BINS: Final = 64
@@ -26,11 +25,17 @@ MAX_SCORE_BINS: Final = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VersionRef:
-    """A version of the model, with the SHA-256 of its file."""
+class ComparisonQuery:
+    """The active release, which devices score on the same held-out examples as the plan's model.
+
+    Attributes:
+        version, sha256: The release and the hash of its file. It has the card of the plan's model.
+        metric: The model's own metric, the loss, or a metric that follows from the plan's counts.
+    """
 
     version: Positive
     sha256: Bytes32
+    metric: Metric
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,16 +114,26 @@ class AnalyticsQuery:
         classes: bins of the label histogram; class ``c`` counts in bin ``c % classes``. 0 for no histogram.
         channels: input channels whose mean and standard deviation are wanted: the first ones along the last axes of
             the model's float inputs.
-        compare: a newer and an older version to score on the same held-out examples; empty for none.
+        compare: the release to compare the plan's model with; None for none.
         counts: the predictions to count on the held-out examples, for the plan's model; None for none.
         baseline: whether to measure a regression's trivial baseline on the held-out examples.
     """
 
     classes: Annotated[int, Range(0, MAX_CLASSES)] = 0
     channels: Annotated[int, Range(0, MAX_CHANNELS)] = 0
-    compare: Annotated[tuple[VersionRef, ...], Length(0, 2)] = ()
+    compare: ComparisonQuery | None = field(default=None, metadata=MUST_UNDERSTAND)
     counts: CountQuery | None = field(default=None, metadata=SPARSE)
     baseline: bool = field(default=False, metadata=MUST_UNDERSTAND)
+
+    @property
+    def compares_means(self) -> bool:
+        """Whether devices report the mean score of both the plan's model and the release."""
+        return self.compare is not None and self.compare.metric not in COUNTED
+
+    @property
+    def release_counts(self) -> CountQuery | None:
+        """The predictions to count for the release, if the compared metric follows from counts."""
+        return self.counts if self.compare is not None and self.compare.metric in COUNTED else None
 
     @property
     def features(self) -> int:

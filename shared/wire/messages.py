@@ -15,7 +15,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.schema import Length, Range, if_unknown
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import (
     Bytes16,
@@ -475,6 +475,11 @@ class Plan:
     def analytics(self) -> AnalyticsQuery | None:
         """What devices measure about the model and its data, or None."""
         return self.model.analytics if self.model else None
+
+    @property
+    def compare(self) -> ComparisonQuery | None:
+        """The release that devices compare the model with, or None."""
+        return self.analytics.compare if self.analytics else None
 
     @property
     def counts(self) -> CountQuery | None:

@@ -155,6 +155,11 @@ class Score:
         held_out = all(each.held_out for each in scores if each and each.metric is metric)
         return [each if each and (each.metric, each.held_out) == (metric, held_out) else None for each in scores]
 
+    @property
+    def name(self) -> str:
+        """Its name among a version's metrics."""
+        return self.metric.of_holdout if self.held_out else self.metric.value
+
     def reaches(self, target: float) -> bool:
         """Return whether it is confirmed and at least as good as a target; a target of 0 is none."""
         if not target or not self.confirmed:

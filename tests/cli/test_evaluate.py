@@ -62,9 +62,9 @@ def test_evaluation_reports_when_no_device_has_held_out_examples() -> None:
 
 
 def test_the_comparison_with_a_release_and_the_drift_get_a_line_each() -> None:
-    comparison = reply_table(ComparisonRow, versions=[4, 2], devices=3, newer=0.9, older=0.8, better=2, worse=1)
+    comparison = reply_table(ComparisonRow, metric="accuracy", candidate=0.9, release=0.8, release_version=2)
     drift = reply_table(DriftRow, release=2, labels=0.25, inputs=0.5, changes=["more of class 3"])
     assert describe(reply(RoundRow, evaluates=4, comparison=comparison, drift=drift))[1:] == [
-        "version 4 scores 0.9 and release 2 scores 0.8: better on 2 of 3 devices, worse on 1",
+        "accuracy on the same examples: 0.9 for version 4, 0.8 for release 2",
         "drift since release 2: labels 0.25, inputs 0.50; more of class 3",
     ]

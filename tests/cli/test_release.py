@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.command_line import Shell
 from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import Command, MemberState
 
 
 async def test_promote_rollback_and_hold_commands_print_their_result(shell: Shell) -> None:
@@ -21,6 +22,18 @@ async def test_promote_rollback_and_hold_commands_print_their_result(shell: Shel
     assert "rolled back by an operator" in await shell("release rollback")
     assert json.loads(await shell("release hold --json"))["held"] is True
     assert "origin rollback parent 2" in await shell("model rollback 1")
+
+
+async def test_list_shows_both_scores_and_the_decision_for_each_candidate(shell: Shell, world: World) -> None:
+    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    north.scores[world.manifest().releases[0].sha256] = 0.5
+    for correct in (9, 8):
+        north.correct = correct
+        await world.ask(Command.ROUND_START, rounds=1)
+        await world.run_round(north)
+    listed = await shell("release list")
+    for part in ("3 rejected", "0.8 0.9 (version 2)", "0.9 0.5 (version 1)", "passed the gate"):
+        assert part in listed
 
 
 async def test_a_hold_is_shown_until_it_is_lifted(shell: Shell) -> None:

@@ -39,9 +39,7 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         "quorum_fraction": 1.0,
         "drift": {"rounds": 1, "interval": 0},
     }
-    async with prepared(
-        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True, "same_work": False}, rounds=rounds
-    ) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, policy={"exact_statistics": True}, rounds=rounds) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")
         whole = dataset.load(DataConfig(path=fleet.settings.validation), fleet.card)
@@ -58,9 +56,8 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         with Model(file, fleet.card) as model:
             accuracy = model.evaluate(*held.batch(np.arange(len(held)))).score_sum / len(held)
 
-        scored, compared, drift = await command(fleet, capsys, "round", "evaluate")
+        scored, drift = await command(fleet, capsys, "round", "evaluate")
         assert scored.startswith(f"version 2 on 2 devices: accuracy {accuracy:.4f}")
-        assert compared.startswith(f"version 2 scores {accuracy:.4g} and release 1 scores")
         assert drift == "drift since release 2: labels 0.00, inputs 0.00"
 
         np.savez(tmp_path / "new.npz", x=1 - x[y == 3], y=y[y == 3])

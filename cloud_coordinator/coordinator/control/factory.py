@@ -87,7 +87,6 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *deadline_advice(fleet.reachable_indexes(), machine.run.config, failing=machine.failures > 0, now=clock()),
             *releases.warnings(),
             coordinator.registry.ownership.warning,
-            *coordinator.unconfirmed.warnings(machine.last_round),
         ),
     )
     return Dispatcher(

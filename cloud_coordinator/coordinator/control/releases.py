@@ -10,17 +10,18 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.control.models import find_version, in_thread
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, overdue
+from fleetfed.cloud_coordinator.coordinator.release.gate import Decision
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of, verdict_of
-from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
+from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
+from fleetfed.shared.control.replies import ComparisonRow, RejectedCandidate, ReleaseList, ReleaseRow
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
 
@@ -46,22 +47,26 @@ class ReleaseCommands:
         """Return the releases, latest first, with the devices' reports about those in use."""
         log = self.registry.releases
         releases = tuple(map(self._row, reversed(log.records)))
-        return ReleaseList(releases=releases, held=log.held, every=self.config.every)
+        rejected = tuple(
+            RejectedCandidate(version=decision.version, comparison=_comparison_row(decision), reason=decision.rejection)
+            for decision in reversed(log.rejected)
+        )
+        return ReleaseList(releases=releases, rejected=rejected, held=log.held, every=self.config.every)
 
     def warnings(self) -> list[str]:
-        """Return warnings about releases that are overdue, and about scores that cannot do what a run asks for."""
+        """Return warnings about releases that are overdue or not compared, and about scores that cannot end a run."""
         run = self.machine.run.config
-        found = self._other_model() or [self._overdue()]
+        found = self._other_model() or [self._not_compared(), self._overdue()]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
         if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MAX_NOISE:
             found.append(
-                "held-out scores have too much DP noise to decide releases, the target or early stopping. Use more "
+                "held-out scores have too much DP noise to decide the target or early stopping. Use more "
                 "devices in each round or a larger epsilon, or configure a [validation] set"
             )
         elif is_unconfirmed and (run.target or run.early_stopping):
-            found.append(unconfirmed_reports.CANNOT_END)
+            found.append(CANNOT_END)
         elif last is not None and MONITOR in last.report and score is None:
             found.append(
                 f"round {last.number} did not measure {last.report[MONITOR]}, so no score decides releases, the target "
@@ -70,21 +75,42 @@ class ReleaseCommands:
         return [each for each in found if each]
 
     def _promotable(self) -> int:
-        """Return the version to suggest for a release: the latest, if possible with a score; 0 after a collapse."""
-        monitor = self.machine.run.config.monitor
-        scored = self.registry.latest_scored(monitor)
-        if scored is None:
-            return self.versions.latest_number
-        # After a rollback of the software, the card may be unreadable. The status must then still work.
-        with suppress(ConfigError, StorageError):
-            if self.registry.collapse_of(scored, monitor):
-                return 0
-        return scored.version
+        """Return the version to suggest for a release: the latest, if possible with a score; 0 if it is unusable."""
+        log = self.registry.releases
+        if log.rejected and log.rejected[-1].is_unusable:
+            return 0
+        for record in self.versions.recent:
+            if record.version >= log.restarted and Score.of(record.metrics) is not None:
+                # After a rollback of the software, the card may be unreadable. The status must then still work.
+                with suppress(ConfigError, StorageError):
+                    return 0 if self.registry.guessing(record) else record.version
+        return self.versions.latest_number
 
     def _overdue(self) -> str:
-        """Return a warning if the release is far behind, unless a collapse explains that."""
-        warning = overdue(self.registry.releases, self.config, self.versions.latest_number)
-        return warning if warning and self._promotable() else ""
+        """Return a warning if the release is far behind although the gate rejects nothing, as after failed canaries."""
+        log = self.registry.releases
+        released = self.registry.released_version
+        latest = self.versions.latest_number
+        if not released or log.held or log.rejected or latest - released <= max(10, 3 * self.config.every):
+            return ""
+        return (
+            f"applications still use version {released}, although the latest is {latest}. "
+            f"See `{self.registry.command('release list')}`"
+        )
+
+    def _not_compared(self) -> str:
+        """Return a warning if the latest release has replaced another one without a comparison."""
+        records = self.registry.releases.records
+        if len(records) < 2 or records[-1].reason or records[-1].decision is None or records[-1].decision.scores:
+            return ""
+        if self.versions.evaluator is not None:
+            advice = "The validation set gave no score for one of the versions. See the coordinator's log"
+        elif self.machine.run.config.privacy is not None:
+            advice = "With differential privacy, only a [validation] set can compare them"
+        else:
+            advice = "Configure a [validation] set, or see docs/how-to/releases.md for why devices may not compare them"
+        version = records[-1].release.version
+        return f"releases are not compared, so version {version} may be worse than the release before it. {advice}"
 
     def _other_model(self) -> list[str]:
         """Return warnings if the fleet trains a different model than applications use."""
@@ -93,8 +119,8 @@ class ReleaseCommands:
         if latest is None or log.continues_release(latest):
             return []
         warning = (
-            "applications do not use the model that is being trained. It is released automatically only if a usable "
-            "score shows that it is as good as the active release"
+            "applications do not use the model that is being trained. It is released automatically only if a "
+            "comparison shows that it is as good as the active release"
         )
         rolled_back = {each.release.version for each in log.records if each.stage is ReleaseStage.WITHDRAWN}
         if (version := self._promotable()) and version not in rolled_back:
@@ -120,7 +146,7 @@ class ReleaseCommands:
                     "the canary release selects no connected device, so it is untested. To release it to all devices "
                     f"anyway, run `{self.registry.promote_command(canary.release.version)}`.",
                 )
-            return lambda: self._apply(self.registry.releases.promote(self.clock()))
+            return lambda: self._apply(self.registry.releases.promote(self.clock(), by_operator=True))
         if command.site:
             self._check_site(command.site)
         version = find_version(self.store, command.version)
@@ -132,9 +158,11 @@ class ReleaseCommands:
             sites=(command.site,) if command.site else (),
             rollback=version.version if version.origin is Origin.ROLLBACK else 0,
         )
-        score = Score.of(version.metrics)
         reason = "released by an operator"
-        return lambda: self._apply(self.registry.releases.add(release, score, now=self.clock(), reason=reason))
+        overruled = self.registry.releases.rejection_of(version.version)
+        return lambda: self._apply(
+            self.registry.releases.add(release, now=self.clock(), reason=reason, decision=overruled)
+        )
 
     def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
         """Make devices use the previous release again, if it is usable and the policy allows its architecture."""
@@ -148,7 +176,7 @@ class ReleaseCommands:
         if self.registry.releases.last(ReleaseStage.CANARY) is None:
             (release,) = after.named
             self.versions.check_card(release.card, f"version {release.version}")
-        if obstacle := self.registry.rollback_obstacle(self.machine.run.config.monitor):
+        if obstacle := self.registry.rollback_obstacle():
             raise CommandError(
                 "nothing_before",
                 f"cannot roll back, because {obstacle}. Choose a version from `fleetfed model list`. To release this "
@@ -184,16 +212,16 @@ class ReleaseCommands:
             devices = verdict.devices
             held_back = dict(verdict.held_back)
             rollout = rollout_of(record, self.registry.releases.named, self.fleet.indexes.values())
-        comparison = None
-        if record.comparison is not None:
-            comparison = ComparisonRow(**asdict(record.comparison))
+        version = self.store.version(release.version)
+        metrics = {} if version is None else version.metrics
+        score = Score.of(metrics, self.machine.run.config.monitor) or Score.of(metrics)
         return ReleaseRow(
             version=release.version,
             state=record.stage.value,
             decided=release.decided,
-            score=record.score if record.metric else None,
-            metric=record.metric,
-            comparison=comparison,
+            score=None if score is None else score.value,
+            metric="" if score is None else score.name,
+            comparison=_comparison_row(record.decision),
             reason=record.reason,
             fraction=release.fraction,
             labels=release.labels,
@@ -202,3 +230,7 @@ class ReleaseCommands:
             held_back=held_back,
             rollout=rollout,
         )
+
+
+def _comparison_row(decision: Decision | None) -> ComparisonRow | None:
+    return None if decision is None or decision.scores is None else ComparisonRow(**asdict(decision.scores))

@@ -17,13 +17,13 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
-from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import CANNOT_END
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
+from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END
 from fleetfed.shared import config
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.errors import CommandError

@@ -43,7 +43,7 @@ def _changes(reply: object) -> dict[str, Any]:
                 "metrics": _scores(reply.metrics),
             }
         case replies.ComparisonRow():
-            return {"examples": None}
+            return {name: _score(reply.metric, getattr(reply, name)) for name in ("candidate", "release")}
         case replies.DriftRow():
             return {"changes": tuple(map(without_values, reply.changes))}
         case replies.VersionPage():
@@ -51,7 +51,9 @@ def _changes(reply: object) -> dict[str, Any]:
         case replies.VersionRow():
             return {"weight": None, "metrics": _scores(reply.metrics)}
         case replies.ReleaseList():
-            return {"releases": tuple(map(without_counts, reply.releases))}
+            return {name: tuple(map(without_counts, getattr(reply, name))) for name in ("releases", "rejected")}
+        case replies.RejectedCandidate():
+            return {"comparison": without_counts(reply.comparison)}
         case replies.ReleaseRow():
             return {"comparison": without_counts(reply.comparison), "score": _score(reply.metric, reply.score)}
         case replies.MetricReport():

@@ -51,13 +51,15 @@ class MeasurementRequested:
     Attributes:
         subject: What the devices measure. Its ``kind`` is that of the round's purpose.
         fraction, labels: Which devices take part.
-        watch: Whether drift detection asked. If so, the latest version is released if it is better on devices.
+        watch: Whether drift detection asked. If so, the latest version is a release candidate.
+        compares: Whether devices also score the active release.
     """
 
     subject: LatestVersion | DataQuery = LatestVersion()
     fraction: float = 1.0
     labels: dict[str, str] = field(default_factory=dict)
     watch: bool = False
+    compares: bool = True
 
     def apply(self, config: RoundConfig) -> RoundConfig:
         """Return the settings of the requested round, given those of the run."""

@@ -590,7 +590,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             # This replaces the evaluation that drift detection makes at the end of a run.
             watch = config.drift is not None and bool(config.drift.interval)
             request = MeasurementRequested(
-                fraction=config.selection.fraction, labels=config.selection.labels, watch=watch
+                fraction=config.selection.fraction, labels=config.selection.labels, watch=watch, compares=watch
             )
             self.run = replace(self.run, measurement=request)
             self.measurement_requested = now

@@ -12,11 +12,11 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
-from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT, DataProfile, DriftLog, profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
+from fleetfed.cloud_coordinator.coordinator.training.votes import TOO_FEW_SUMS
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire import codec
@@ -38,7 +38,6 @@ class DriftObserver(Observer):
     registry: ModelRegistry
     guard: DivergenceGuard
     history: Sequence[RoundRecord]
-    unconfirmed: UnconfirmedWarnings
 
     def __post_init__(self) -> None:
         self._stored = self.context.store.decoded_document(DRIFT, DriftLog, what="data profile") or DriftLog()
@@ -84,8 +83,7 @@ class DriftObserver(Observer):
         elif reports.of_fleet:
             self._doubted = after
             if after.alarm:
-                what = f"{'; '.join(after.last.changes)}, but no drift alarm was raised"
-                self.unconfirmed.add(Report.PROFILE, what, round_=result.record.number)
+                _log.warning("round %d: %s", result.record.number, self._unconfirmed_warning())
         return Findings(
             report={DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.log.alarm}},
             followed=[events.DataDrifted()] if raised and config.retrain else [],
@@ -95,17 +93,21 @@ class DriftObserver(Observer):
         """Store the drift log, and return whether it raises a new alarm."""
         before = self.log
         self._stored = after
+        self._doubted = DriftLog()
         self.context.store.put_document(DRIFT, codec.encode(after))
         if raised := after.alarm and not before.alarm:
             _log.warning("round %d: %s", self.machine.last_round, after.warning)
             # Scores on the old data say nothing about versions for the new data.
-            self.registry.change_releases(self.registry.releases.forget_held_out_scores())
             self.guard.restart(self.registry.versions.recent[0])
         return raised
 
     def warnings(self) -> Iterable[str]:
         """Return the drift alarm."""
-        return [self.log.warning]
+        return [self.log.warning, self._unconfirmed_warning()]
+
+    def _unconfirmed_warning(self) -> str:
+        warning = self._current(self._doubted).warning
+        return warning and f"unconfirmed: {warning}, but no drift alarm was raised. {TOO_FEW_SUMS}"
 
     def next_deadline(self) -> int | None:
         """Return when a finished run is evaluated, at its end and after each interval, or None."""

@@ -88,6 +88,10 @@ class InvalidSumObserver(Observer):
                 _log.warning("round %d: %s", result.record.number, warning)
         return Findings()
 
+    def is_searching_fleet(self) -> bool:
+        """Return whether the search for a device that ruins versions is running."""
+        return _FLEET in self._searches
+
     def suspects(self) -> dict[str, list[str]]:
         """Return each gateway's suspects that are not quarantined, once a sum is valid without them."""
         quarantined = self._quarantine.devices

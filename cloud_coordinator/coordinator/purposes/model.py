@@ -74,10 +74,11 @@ class LatestModel:
         agreed = consensus(pooled, votes or (), minimum=closed.config.aggregation.minimum_sums)
         measured = metrics.of_devices(agreed, votes)
         return Reports(
-            base=replace(self.version, metrics=self.version.metrics | measured | self.registry.data_shift(measured)),
+            base=replace(self.version, metrics=self.version.metrics | measured),
             metrics=metrics,
             pooled=pooled,
             agreed=agreed,
             measured=measured,
+            comparison=metrics.comparison(agreed, votes or ()),
             of_fleet=closed.plan.eligibility.labels == self.machine.run.config.selection.labels,
         )

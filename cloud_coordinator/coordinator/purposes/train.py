@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -20,8 +20,8 @@ from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard, Judgment
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, training_purpose
-from fleetfed.cloud_coordinator.coordinator.training.shift import shift_of
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
+from fleetfed.cloud_coordinator.coordinator.training.step_limit import RunProgress
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire.messages import Outcome, TrainPurpose
@@ -42,6 +42,7 @@ class TrainingRounds(PurposeHandler):
 
     Attributes:
         history: The last finished rounds, oldest first.
+        is_searching: Returns whether rounds are searching for a device that ruins versions.
     """
 
     context: Context
@@ -49,6 +50,7 @@ class TrainingRounds(PurposeHandler):
     latest: LatestModel
     guard: DivergenceGuard
     history: Sequence[RoundRecord]
+    is_searching: Callable[[], bool]
 
     def purpose(self, config: RoundConfig, request: events.MeasurementRequested | None) -> TrainPurpose:
         """Ask the devices to train the latest version."""
@@ -110,8 +112,11 @@ class TrainingRounds(PurposeHandler):
             return Finish(None, partial(events.StepFailed, str(error)))
         reports = self.latest.reports(closed, made.meta)
         made = replace(made, meta=reports.agreed)
-        shift = shift_of(reports.base.metrics)
-        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock(), shift=shift)
+        run = RunProgress(
+            first_round=self.machine.run.first_round, versions=self.machine.made, is_searching=self.is_searching()
+        )
+        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock(), run=run)
+        closed = replace(closed, is_low=judgment.is_low)
         is_good = not judgment.divergence and not judgment.ruin
         result = self._committed(closed, made, reports, began=began) if is_good else None
 
@@ -151,10 +156,10 @@ class TrainingRounds(PurposeHandler):
             "round %d: version %d from %d devices: %s", record.number, version.version, record.participants, values
         )
         return events.StepStored(
-            version=version.version, score=Score.of(record.report), evaluate_if_last=self._tracks_data_shift(result)
+            version=version.version, score=Score.of(record.report), evaluate_if_last=self._expects_new_data(result)
         )
 
-    def _tracks_data_shift(self, result: ClosedRound) -> bool:
+    def _expects_new_data(self, result: ClosedRound) -> bool:
         """Return whether held-out scores judge this model, and its next run is likely to see other data."""
         score = Score.of(result.record.report)
         # An evaluation would spend privacy budget.

@@ -145,7 +145,7 @@ class Adoption:
             releases = replace(releases, restarted=record.version)
         elif manifest.releases != releases.named:
             for release in reversed(manifest.releases):
-                releases = releases.add(release, None, now=release.decided, reason="released after the backup")
+                releases = releases.add(release, now=release.decided, reason="released after the backup")
         with self.context.outbox.transaction():
             if manifest is not None:
                 # It becomes the previous manifest, so its chunks stay on the broker for one more version.

@@ -2,32 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
-from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score, large_fall
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord, cost_metrics
+from fleetfed.cloud_coordinator.coordinator.training.divergence import is_guessing
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
-from fleetfed.cloud_coordinator.coordinator.training.shift import DATA_SHIFT, at_shift, shift_between, shift_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
-from fleetfed.shared.errors import RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score, worse_by
-
-_PUBLISHED: Final = "published"
-_SEARCHED: Final = 50
-"""The most versions among which a good one is sought."""
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
 
 
 @dataclass(kw_only=True, eq=False)
@@ -54,7 +47,7 @@ class ModelRegistry:
     @property
     def released_version(self) -> int:
         """The version that applications use, except on canary devices. It is 0 before the first release."""
-        record = self.releases.last(ReleaseStage.ACTIVE)
+        record = self.releases.active
         return 0 if record is None else record.release.version
 
     def promote_command(self, version: int) -> str:
@@ -93,143 +86,67 @@ class ModelRegistry:
 
     def add_published(self, record: VersionRecord) -> None:
         """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""
-        log = replace(self.releases, restarted=record.version)
+        log = replace(self.releases, restarted=record.version, rejected=())
         if record.origin is Origin.ROLLBACK and self._is_released(record):
             # Training continues from the model that applications use, so its versions are released as usual.
             log = replace(log, restarted=min(self.releases.restarted, self.released_version))
         is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
-        if is_first and not self.versions.has_random_weights(record) and not self._collapse_against(record, (), None):
-            log = log.add(
-                self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason=_PUBLISHED
-            )
+        if is_first and not self.versions.has_random_weights(record) and not self.guessing(record):
+            log = log.add(self.versions.release_of(record), now=record.created, reason="published")
         self.add_version(record, log)
 
     def _is_released(self, record: VersionRecord) -> bool:
         """Return whether a version is identical to the active release."""
-        used = self.releases.last(ReleaseStage.ACTIVE)
+        used = self.releases.active
         if used is None:
             return False
         return (used.release.sha256, used.release.card.digest) == (record.sha256, record.card_ref.digest)
 
-    def has_caught_up(self, record: VersionRecord, monitor: Metric | None, tolerance: float) -> bool:
-        """Return whether a version after a rollback is as good as a release that has only an unconfirmed score."""
-        start = self.context.store.version(self.releases.restarted)
-        score = held_out_score(record.metrics, monitor)
-        if start is None or start.origin is not Origin.ROLLBACK or score is None:
-            return False
-        released = held_out_score(self._comparable_with(record.metrics)(self.released_version), score.metric)
-        if released is None or released.confirmed:
-            return False
-        return worse_by(released.value, score.value, score.metric) <= tolerance
-
-    def latest_scored(self, monitor: Metric | None) -> VersionRecord | None:
-        """Return the latest version of the model being trained that has a score, or None."""
-        for record in self.versions.recent:
-            if record.version >= self.releases.restarted and Score.of(record.metrics, monitor) is not None:
-                return record
-        return None
-
-    def good_version(self, monitor: Metric | None) -> VersionRecord | None:
-        """Return a kept version to train from after a collapse: the active release, or else the latest good one."""
-        store = self.context.store
-        for record in (store.version(self.released_version), *store.versions(limit=_SEARCHED)):
-            if record is None or record.file is None or record.version < self.releases.restarted:
-                continue
-            if Score.of(record.metrics, monitor) is not None and not self.collapse_of(record, monitor):
-                return record
-        return None
-
-    def collapse_of(self, record: VersionRecord, monitor: Metric | None) -> str:
-        """Return how a recent version has collapsed, or an empty string."""
-        if self.released_version:
-            others = self.releases.reference_versions(self.metrics_of)
-        else:
-            others = {each.version for each in self.versions.recent if each.version >= self.releases.restarted}
-        others.discard(record.version)
-        # The score of a model that was trained elsewhere counts twice; see `Quality.is_pretrained`.
-        pretrained = {each.release.version for each in self.releases.records if each.reason == _PUBLISHED}
-        return self._collapse_against(record, [*others, *(others & pretrained)], monitor)
-
-    def _collapse_against(self, record: VersionRecord, others: Iterable[int], monitor: Metric | None) -> str:
+    def guessing(self, record: VersionRecord) -> str:
+        """Return how a version's accuracy shows that it only guesses, or an empty string."""
+        accuracy = Score.of(record.metrics, Metric.ACCURACY)
         chance = chance_of(self.versions.card(record))
-        references = map(self._comparable_with(record.metrics), others)
-        found = collapse(record.metrics, references, chance=chance, monitor=monitor)
-        return found and f"version {record.version} {found}"
+        if accuracy is None or not chance or not is_guessing(accuracy.value, chance):
+            return ""
+        return f"its accuracy of {accuracy.value:.4g} is about that of guessing"
 
-    def rollback_obstacle(self, monitor: Metric | None) -> str:
+    def unpack(self, release: Release) -> tuple[bytes, ModelCard]:
+        """Return the file and the card of a release.
+
+        Raises:
+            RemoteProtocolError, StorageError: An object is missing, corrupt or not understood.
+        """
+        file, card = (unwrap(ref, self.context.blobs.get(ref.digest)) for ref in (release.file, release.card))
+        return file, ModelCard.decode(card)
+
+    def rollback_obstacle(self) -> str:
         """Return why a rollback must not restore the previous release, or an empty string."""
         previous = self.releases.last(ReleaseStage.REPLACED)
         # A canary release can always be withdrawn, or it would reach all devices after its trial period.
         if previous is None or self.releases.last(ReleaseStage.CANARY) is not None:
             return ""
         try:
-            flaw = self._flaw(previous, monitor)
-        except (RemoteProtocolError, StorageError) as error:
+            flaw = self._flaw(previous)
+        except (ConfigError, RemoteProtocolError, StorageError) as error:
             flaw = f"cannot be read: {error}"
         return flaw and f"the previous release (version {previous.release.version}) {flaw}"
 
-    def _flaw(self, record: ReleaseRecord, monitor: Metric | None) -> str:
+    def _flaw(self, record: ReleaseRecord) -> str:
         """Return why an earlier release is useless to applications, or an empty string."""
-        release = record.release
-        blobs = self.context.blobs
-        card = ModelCard.decode(unwrap(release.card, blobs.get(release.card.digest)))
-        version = self.context.store.version(release.version)
-        metrics = self.metrics_of(release.version)
+        version = self.context.store.version(record.release.version)
         is_of_round = version is not None and version.origin is Origin.ROUND
-        if not is_of_round and is_untrained(unwrap(release.file, blobs.get(release.file.digest)), card):
+        if not is_of_round and is_untrained(*self.unpack(record.release)):
             return "is untrained"
-        # A release has not collapsed just because later ones are better.
-        before = self._on_same_data(self.releases.before(record), metrics)
-        score = Score.of(metrics, monitor)
-        if score is not None and before.is_worse(score, large_fall(score.metric)):
-            return f"has {score.metric} {score.value:.4g}, which is far worse than an earlier release"
-        earlier = [number for number in before.reference_versions(self.metrics_of) if number < release.version]
-        return collapse(metrics, map(self._comparable_with(metrics), earlier), chance=chance_of(card), monitor=monitor)
-
-    def metrics_of(self, version: int) -> dict[str, float]:
-        """Return the metrics of a version, or none if it is unknown."""
-        record = self.context.store.version(version)
-        return {} if record is None else record.metrics
-
-    def baselines_for(self, record: VersionRecord, monitor: Metric) -> ReleaseLog:
-        """Return the releases with scores that this version's can be compared with. Do not store them."""
-        return self._on_same_data(self.releases.rescored(monitor, self.metrics_of), record.metrics)
-
-    def _on_same_data(self, log: ReleaseLog, metrics: Mapping[str, float]) -> ReleaseLog:
-        return log.with_held_out_scores(self._comparable_with(metrics)) if shift_of(metrics) else log
-
-    def _comparable_with(self, metrics: Mapping[str, float]) -> Callable[[int], Mapping[str, float]]:
-        """Return a `metrics_of` that estimates the scores on the data of these metrics."""
-        return lambda version: at_shift(self.metrics_of(version), shift_of(metrics))
-
-    def data_shift(self, measured: Mapping[str, float]) -> dict[str, float]:
-        """Return the latest version's data shift after a new measurement, as a metric; or nothing if it stays 0."""
-        latest = self.versions.recent[0]
-        inherited = shift_of(self.metrics_of(latest.source or latest.parent))
-        shift = latest.metrics.get(DATA_SHIFT, inherited)
-        updated = max(0.0, shift + self._change_of_data(latest, measured))
-        return {DATA_SHIFT: updated} if updated or shift else {}
-
-    def _change_of_data(self, record: VersionRecord, measured: Mapping[str, float]) -> float:
-        """Return the shift since a version was last scored, or 0 if its scores cannot show one."""
-        before = held_out_score(record.metrics, None)
-        after = held_out_score(measured, None)
-        if before is None or after is None or before.metric is not after.metric:
-            return 0.0
-        released = Score.of(self.metrics_of(self.released_version))
-        needs_confirmation = after.confirmed or (released is not None and released.confirmed)
-        if needs_confirmation and not (before.confirmed and after.confirmed):
-            return 0.0
-        change = shift_between(before, after)
-        # What is harder for a collapsed model need not be harder for a good one.
-        return 0.0 if change > 0 and self.collapse_of(record, None) else change
+        if record.decision is not None and record.decision.is_unusable:
+            return f"is unusable: {record.decision.rejection}"
+        guessing = "" if version is None else self.guessing(version)
+        return guessing and f"is unusable: {guessing}"
 
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
         base = self.versions.recent[0]
         outdated = (UNCONFIRMED, Metric.ACCURACY.of_holdout_baseline) if metrics else ()
         merged = {name: value for name, value in base.metrics.items() if name not in outdated} | metrics
-        merged |= self.data_shift(metrics)
         self.versions.recent[0] = replace(base, metrics=merged)
         self.context.store.set_metrics(base.version, merged)
 

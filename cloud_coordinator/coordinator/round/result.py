@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
-from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.meta import Comparison, MetaSum
 from fleetfed.shared.wire.messages import Outcome, Plan
 
 
@@ -27,6 +27,7 @@ class Reports:
         pooled: The reports of all devices together.
         agreed: The same reports, limited so that a false sum cannot decide (`votes.consensus`).
         measured: The version's metrics on held-out examples, by name.
+        comparison: The monitor of that version and of the release that the plan names, or None.
         of_fleet: Whether the round selected the devices that train. Reports of other devices decide nothing.
     """
 
@@ -35,6 +36,7 @@ class Reports:
     pooled: MetaSum
     agreed: MetaSum
     measured: dict[str, float]
+    comparison: Comparison | None
     of_fleet: bool
 
 
@@ -49,6 +51,7 @@ class ClosedRound:
         sum: The sum of the gateways' sums.
         reports: The devices' reports. They are None if the round has no model, or was aborted.
         made: The version that it made, or None.
+        is_low: Whether the guard finds the version that the round has scored far worse than those before it.
     """
 
     config: RoundConfig
@@ -58,6 +61,7 @@ class ClosedRound:
     sum: RoundSum
     reports: Reports | None = None
     made: RoundVersion | None = None
+    is_low: bool = False
 
     @property
     def plan(self) -> Plan:

@@ -31,11 +31,9 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Annotated, Final
 
-from fleetfed.cloud_coordinator.coordinator.training.shift import shifted
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
-from fleetfed.shared.wire.metric import Metric
 
 SPAN: Final = 5
 """Versions in a row that must reach a level before the model has held it."""
@@ -79,9 +77,8 @@ class Quality:
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
         confirmed: Whether enough masked sums report it that no single device can have made it up.
-        is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
-            the first round may ruin the model before a second version can reach that score.
-        shift: The data shift at which it was measured; see `training.shift`.
+        is_known_good: Whether the weights were trained elsewhere, or in an earlier run. Their score counts twice,
+            because the first round may ruin the model before a second version can reach that score.
     """
 
     version: int
@@ -94,8 +91,7 @@ class Quality:
     chance: float
     guessing: float
     confirmed: bool = True
-    is_pretrained: bool = False
-    shift: float = 0.0
+    is_known_good: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +114,6 @@ class Standing:
         largest_fall: The largest drop in accuracy from the last of the `recent` versions.
         largest_loss: The largest loss of any version.
         low: Low versions in a row, up to the last one.
-        shift: The data shift that these scores refer to.
     """
 
     on: MeasuredOn = MeasuredOn.NOTHING
@@ -127,7 +122,6 @@ class Standing:
     largest_fall: Fraction = 0.0
     largest_loss: Annotated[float, Range(0.0, 1e308)] = 0.0
     low: Count = 0
-    shift: Annotated[float, Range(0.0, 1e308)] = field(default=0.0, metadata=codec.SPARSE)
 
     @property
     def reached(self) -> float:
@@ -175,12 +169,16 @@ class DivergenceVerdict:
     standing: Standing
     divergence: str = ""
 
+    @property
+    def is_low(self) -> bool:
+        """Whether the version is low or has diverged."""
+        return bool(self.divergence or self.standing.low)
+
 
 def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
     """Judge one more version of a model."""
     if quality.on is not standing.on:
         standing = Standing(on=quality.on)
-    standing = _on_same_data(standing, quality)
     if explosion := loss_explosion(standing, quality):
         return DivergenceVerdict(standing, explosion)
     accuracy = quality.accuracy or 0.0
@@ -201,36 +199,12 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
         # A low version must become neither the baseline nor the version to restore.
         return DivergenceVerdict(replace(standing, low=standing.low + 1))
     score = VersionScore(version=quality.version, accuracy=accuracy, error=quality.error or 0.0)
-    scores = (score, score) if quality.is_pretrained else (score,)
+    scores = (score, score) if quality.is_known_good else (score,)
     recent = (*standing.recent, *scores)[-SPAN:]
     held = min(each.accuracy for each in recent)
     # While there are few versions, their level is only what they have in common so far.
     level = max(held, standing.level) if len(standing.recent) >= SPAN else held
     return DivergenceVerdict(replace(standing, recent=recent, level=level, low=0))
-
-
-def _on_same_data(standing: Standing, quality: Quality) -> Standing:
-    """Return the standing to expect on the data of a new measurement, if these are harder."""
-    harder_by = quality.shift - standing.shift
-    if harder_by <= 0:
-        return standing
-    recent = tuple(
-        replace(
-            each,
-            accuracy=shifted(each.accuracy, Metric.ACCURACY, harder_by),
-            error=shifted(each.error, Metric.ERROR, harder_by),
-        )
-        for each in standing.recent
-    )
-    # A loss may grow with the square of the error.
-    explained_loss = min(shifted(standing.largest_loss, Metric.LOSS, 2 * harder_by), quality.loss or 0.0)
-    return replace(
-        standing,
-        recent=recent,
-        level=shifted(standing.level, Metric.ACCURACY, harder_by),
-        largest_loss=max(standing.largest_loss, explained_loss),
-        shift=quality.shift,
-    )
 
 
 def loss_explosion(standing: Standing, quality: Quality) -> str:

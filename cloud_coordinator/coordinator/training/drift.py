@@ -1,6 +1,6 @@
 """Detect drift: compare the fleet's data in each round with the data that the active release was trained on. Pure.
 
-Devices send a data profile within their update (`fleetfed.shared.aggregate.analytics`), so only its mean and variance
+Devices send a data profile within their update (`fleetfed.shared.aggregate.profile`), so only its mean and variance
 over the devices arrive here. Two distances are computed:
 
 - labels: the total variation distance of the two histograms, which is the fraction of labels that changed class;
@@ -22,7 +22,7 @@ from typing import Final, Self
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
-from fleetfed.shared.aggregate.analytics import ProfileSum
+from fleetfed.shared.aggregate.profile import ProfileSum
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.wire.analytics import MAX_CHANNELS, MAX_CLASSES, AnalyticsQuery

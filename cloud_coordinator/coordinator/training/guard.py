@@ -5,9 +5,10 @@ measure the version that a round starts from on their held-out examples: diverge
 round makes no version either. In both cases rounds pause, and the last good version is published again unless it is the
 latest one. Numbers from too few masked sums (`votes`) count too, because a liar gains only that an operator must act.
 
-A version that one sum has ruined (`ruin`) is discarded, and rounds continue, so that a search can find the device.
+A version that one sum has ruined (`ruin`, `step_limit`) is discarded. Rounds continue, and search for the device.
 
-New data can look like divergence. If the restored version scores as badly after the pause, that is the new baseline.
+New data can look like divergence. So the guard starts over if a good version scores worse when it is scored again: at
+the start of the next run, or after it was restored.
 """
 
 from __future__ import annotations
@@ -34,17 +35,19 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     loss_explosion,
 )
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
+from fleetfed.cloud_coordinator.coordinator.training.step_limit import RunProgress, StepLimit
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
-from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.assignments import overrides_of
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.measurement import measure
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import DeclineReason, Proposal
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import Metric, Score, worse_by
 
 _log = logging.getLogger(__name__)
 
@@ -77,6 +80,8 @@ _PROVEN: Final = 3
 """Good versions after which changed settings are no longer blamed for a ruined one."""
 _MAX_DISCARDED: Final = 10
 """Ruined versions in a row at which rounds pause."""
+_MAX_ACCURACY_NOISE: Final = 0.05
+"""With more DP noise, a large fall may be chance."""
 
 
 def changed(before: Mapping[str, str], now: Mapping[str, str]) -> tuple[str, ...]:
@@ -103,7 +108,6 @@ class GuardState:
 
     Attributes:
         standing: The measured quality of the recent versions.
-        unconfirmed: The same, measured from too few masked sums. It must not change the baseline for confirmed scores.
         good: Settings of the last round whose version is known to be good.
         latest: Settings of the round that made the latest version.
         stops: Divergences since the last good version.
@@ -111,10 +115,10 @@ class GuardState:
         configured: The settings of the last good round as configured, before any schedule.
         proven: Good versions in a row with these settings.
         discarded: Ruined versions since the last good version or pause.
+        step_limit: The limit on steps that follows from the last pause, or None.
     """
 
     standing: Standing = field(default_factory=Standing)
-    unconfirmed: Standing = field(default_factory=Standing)
     good: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     latest: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     stops: Count = 0
@@ -122,11 +126,7 @@ class GuardState:
     configured: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict, metadata=codec.SPARSE)
     proven: Count = field(default=0, metadata=codec.SPARSE)
     discarded: Count = field(default=0, metadata=codec.SPARSE)
-
-    @property
-    def last_standing(self) -> Standing:
-        """The standing with the latest score. A confirmed score empties `unconfirmed`."""
-        return self.unconfirmed if self.unconfirmed.recent else self.standing
+    step_limit: StepLimit | None = field(default=None, metadata=codec.SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +139,7 @@ class Judgment:
         advice: After divergence, the suspected cause and how to continue.
         restored: After divergence, the older version to publish again, or None if the latest one stays.
         ruin: Why the version is discarded although rounds continue, or empty.
+        is_low: Whether rounds continue although the scored version is far worse than those before it.
     """
 
     state: GuardState
@@ -146,6 +147,7 @@ class Judgment:
     divergence: str = ""
     advice: str = ""
     restored: VersionRecord | None = None
+    is_low: bool = False
 
 
 class DivergenceGuard:
@@ -174,7 +176,9 @@ class DivergenceGuard:
         standing = Standing() if quality is None else judge(Standing(), quality).standing
         self.keep(GuardState(standing=standing, good=state.good, latest=state.good))
 
-    async def judge(self, made: RoundVersion, *, number: int, config: RoundConfig, now: int, shift: float) -> Judgment:
+    async def judge(
+        self, made: RoundVersion, *, number: int, config: RoundConfig, now: int, run: RunProgress
+    ) -> Judgment:
         """Judge the model after a round's step, before the version is stored.
 
         Args:
@@ -182,7 +186,7 @@ class DivergenceGuard:
             number: The number of the round.
             config: The configuration of the round.
             now: The current time, in unix milliseconds.
-            shift: The data shift at which the devices have measured.
+            run: The progress of the run before this round.
         """
         state = self._load()
         used = self._harmful(config)
@@ -190,9 +194,16 @@ class DivergenceGuard:
         quality = self._quality(made, base)
         if quality is None:
             return Judgment(state=replace(state, latest=used))
-        quality = replace(quality, shift=shift)
-        standing = state.standing if quality.confirmed else state.last_standing
+        if state.step_limit is not None and not state.step_limit.applies_to(run):
+            state = replace(state, step_limit=None)
+        standing = state.standing
+        if self._has_new_data(state, quality, used, run):
+            _log.info("round %d: a good version scores worse than before, so the data has changed", number)
+            standing = replace(standing, recent=(), level=0.0, low=0)
+            quality = replace(quality, is_known_good=True)
+            state = replace(state, step_limit=None)
         verdict = judge(standing, quality)
+        is_low = verdict.is_low
         score = _course_score(made.record, quality, config.monitor)
         if score is not None and score.metric is not state.course.metric:
             state = replace(state, course=Course(metric=score.metric))
@@ -215,21 +226,29 @@ class DivergenceGuard:
                 return Judgment(state=replace(state, latest=used))
             verdict = judge(Standing(), quality)
         before = quality.version == base.version
-        if verdict.divergence and before and self._has_new_data(state, standing, quality, used):
-            _log.warning(
-                "round %d: %s. The model was good before, so the data has changed.", number, verdict.divergence
-            )
-            verdict = judge(Standing(), quality)
-        if not verdict.divergence:
-            if score is not None:
-                state = replace(state, course=state.course.after(score.value))
-            accepted = self._accept(state, verdict.standing, quality, config)
-            made_with = state.latest if before else used
-            good = state.good if verdict.standing.low else made_with
-            return Judgment(state=replace(accepted, good=good, latest=used))
-        guilty, blamed = (base.round, state.latest) if before else (number, used)
-        restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
-        return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)
+        if verdict.divergence:
+            guilty, blamed = (base.round, state.latest) if before else (number, used)
+            if before and config.allows_search and not _suspect_settings(state.good, blamed):
+                steps = [record.metrics["step"] for record in self._versions.recent if "step" in record.metrics]
+                state = replace(state, step_limit=StepLimit.after_divergence(steps, run))
+            restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
+            return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)
+        if state.step_limit is not None and made.record.metrics["step"] > state.step_limit.rms:
+            return self._judge_long_step(state, config, used=used, round=number)
+        if score is not None:
+            state = replace(state, course=state.course.after(score.value))
+        accepted = self._accept(state, verdict.standing, config)
+        made_with = state.latest if before else used
+        good = state.good if verdict.standing.low else made_with
+        return Judgment(state=replace(accepted, good=good, latest=used), is_low=is_low)
+
+    def _judge_long_step(self, state: GuardState, config: RoundConfig, *, used: dict[str, str], round: int) -> Judgment:
+        """Discard a version whose step exceeds the limit. Pause and lift the limit if the search finds nobody."""
+        if state.discarded + 1 < _MAX_DISCARDED:
+            ruin = "its step is as long as those that led to the divergence"
+            return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
+        what = f"{_MAX_DISCARDED} steps in a row were too long, and the search found no device that causes them"
+        return self._divergence_judgment(replace(state, step_limit=None), what, None, config, values=used, round=round)
 
     def _judge_ruin(self, state: GuardState, ruin: str, divergence: str, *, config: RoundConfig) -> Judgment | None:
         """Discard a ruined version without a pause; return None if an operator must act instead."""
@@ -240,13 +259,13 @@ class DivergenceGuard:
             return None
         return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
 
-    def _accept(self, state: GuardState, standing: Standing, quality: Quality, config: RoundConfig) -> GuardState:
+    def _accept(self, state: GuardState, standing: Standing, config: RoundConfig) -> GuardState:
         """Return the state after a good version, whose score ``standing`` includes."""
         configured = self._configured(config)
         return GuardState(
-            standing=standing if quality.confirmed else state.standing,
-            unconfirmed=Standing() if quality.confirmed else standing,
+            standing=standing,
             course=state.course,
+            step_limit=state.step_limit,
             configured=configured,
             proven=state.proven + 1 if configured == state.configured else 1,
         )
@@ -263,8 +282,8 @@ class DivergenceGuard:
         if not config.stop_at_divergence or 2 * diverged <= answers:
             return None
         state = self._load()
-        known = any(each.version == self._versions.recent[0].version for each in state.last_standing.recent)
-        restored = None if known else self._restore_first(self._restorable(state.last_standing), now)
+        known = any(each.version == self._versions.recent[0].version for each in state.standing.recent)
+        restored = None if known else self._restore_first(self._restorable(state.standing), now)
         what = f"training diverged on {diverged} of the {answers} devices that answered"
         return self._divergence_judgment(state, what, restored, config, values=self._harmful(config), round=0)
 
@@ -273,15 +292,20 @@ class DivergenceGuard:
     def _load(self) -> GuardState:
         return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
 
-    def _has_new_data(self, state: GuardState, standing: Standing, quality: Quality, used: Settings) -> bool:
-        """Return whether the devices measured weights that are known to be good, so that only the data can differ."""
+    def _has_new_data(self, state: GuardState, quality: Quality, used: Settings, run: RunProgress) -> bool:
+        """Return whether weights that are known to be good now score worse, which only the data can explain."""
+        base = self._versions.recent[0]
+        standing = state.standing
         # A training loss also depends on the settings.
         is_training_loss = quality.on is MeasuredOn.TRAINING and loss_explosion(standing, quality)
         other_settings = is_training_loss and (not state.good or changed(state.good, used))
-        if other_settings or not math.isfinite(quality.loss or 0.0):
+        if quality.version != base.version or other_settings or not math.isfinite(quality.loss or 0.0):
             return False
+        if not state.stops:
+            return not run.versions and _scored_better_before(base, standing, quality, self._versions.card(base))
         good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.good)
-        return state.stops > 0 and any(each and each.sha256 == self._versions.recent[0].sha256 for each in good)
+        is_restored = any(each and each.sha256 == base.sha256 for each in good)
+        return is_restored and judge(standing, quality).is_low
 
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
         if self._versions.evaluator is not None:
@@ -290,17 +314,18 @@ class DivergenceGuard:
         card = self._versions.card(base)
         guessing = _guessing(card)
         is_pretrained = base.origin is Origin.PUBLISHED and not self._versions.has_random_weights(base)
-        if meta.holdout_score is not None and card.metric is Metric.ACCURACY:
+        accuracy, examples = _held_out_accuracy(meta)
+        if accuracy is not None and card.metric is Metric.ACCURACY:
             return Quality(
                 version=base.version,
                 on=MeasuredOn.HOLDOUT,
-                accuracy=meta.holdout_score,
-                examples=meta.holdout_examples,
+                accuracy=accuracy,
+                examples=examples,
                 devices=meta.count,
                 chance=chance_of(card),
                 guessing=guessing,
                 confirmed=Report.HOLDOUT not in meta.unconfirmed,
-                is_pretrained=is_pretrained,
+                is_known_good=is_pretrained,
             )
         if meta.training_loss is None:
             return None
@@ -312,8 +337,7 @@ class DivergenceGuard:
             examples=meta.examples,
             chance=0.0,
             guessing=guessing,
-            confirmed=Report.TRAINING not in meta.unconfirmed,
-            is_pretrained=is_pretrained,
+            is_known_good=is_pretrained,
         )
 
     def _validated(self, record: VersionRecord) -> Quality | None:
@@ -397,6 +421,11 @@ class DivergenceGuard:
             )
         elif names:
             advice = _blame_settings(names, state.good, values, overrides)
+        elif state.step_limit is not None:
+            advice = (
+                "The last steps were unusually long. Check the learning rate. If a faulty device may be the cause, run "
+                "`fleetfed round resume` to search for it. See docs/runbooks/poisoning.md"
+            )
         else:
             advice = _blame_devices(self._longest(round), overrides)
         return Judgment(
@@ -416,6 +445,28 @@ class DivergenceGuard:
             committed = {member.device for member in exchange.members}
             found |= {name: times for name, times in proposal.longest.items() if name in committed and times >= _LONG}
         return dict(sorted(found.items(), key=lambda each: -each[1])[:_NAMED])
+
+
+def _held_out_accuracy(meta: MetaSum) -> tuple[float | None, int]:
+    """Return a classifier's held-out accuracy and its number of examples. A DP round has them only in noisy counts."""
+    if meta.holdout_score is not None or meta.counts is None:
+        return meta.holdout_score, meta.holdout_examples
+    counted = measure(meta.counts)
+    if counted.noise > _MAX_ACCURACY_NOISE:
+        return None, 0
+    # So many examples have a sampling error as large as the noise may be.
+    return counted.values.get(Metric.ACCURACY), round((0.5 / _MAX_ACCURACY_NOISE) ** 2)
+
+
+def _scored_better_before(base: VersionRecord, standing: Standing, quality: Quality, card: ModelCard) -> bool:
+    """Return whether an evaluation round gave this version a score that was not low, and better than the new one."""
+    earlier = base.metrics.get(card.metric.of_holdout)
+    current = quality.error if card.metric.lower_is_better else quality.accuracy
+    if earlier is None or current is None:
+        return False
+    accuracy = None if card.metric.lower_is_better else earlier
+    earlier_quality = replace(quality, accuracy=accuracy, error=_error(card, earlier), loss=None)
+    return worse_by(earlier, current, card.metric) > 0 and not judge(standing, earlier_quality).is_low
 
 
 def _course_score(record: VersionRecord, quality: Quality, monitor: Metric | None) -> Score | None:

@@ -9,9 +9,9 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sums import holdout_metrics
-from fleetfed.cloud_coordinator.coordinator.training.votes import trim
+from fleetfed.cloud_coordinator.coordinator.training.votes import trim, trim_comparison
 from fleetfed.shared.aggregate.baseline import lead_over_majority
-from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.meta import Comparison, MetaSum
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -86,6 +86,21 @@ class RunMetrics:
         if found and self.card.has_error_in_percent:
             found[HOLDOUT_IN_PERCENT] = 1.0
         return found | ({NOISE: total.noise} if total.noise else {})
+
+    def comparison(self, meta: MetaSum, votes: Sequence[MetaSum]) -> Comparison | None:
+        """Return the monitor of the round's first version and of the release, or None; see `of_devices`."""
+        if (total := self._counted_comparison(meta)) is None:
+            return meta.comparison
+        return trim_comparison(total, list(filter(None, map(self._counted_comparison, votes))))
+
+    def _counted_comparison(self, meta: MetaSum) -> Comparison | None:
+        if meta.counts is None or meta.release_counts is None or meta.counts.devices != meta.release_counts.devices:
+            return None
+        candidate = measure(meta.counts).values.get(self.monitor)
+        release = measure(meta.release_counts).values.get(self.monitor)
+        if candidate is None or release is None:
+            return None
+        return Comparison(examples=meta.holdout_examples, candidate=candidate, release=release)
 
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
         """Return a round's metrics for its row of the history.

@@ -14,11 +14,10 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, His
 from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge
-from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.meta import BASELINE_WORDS, meta_words
+from fleetfed.shared.aggregate.meta import BASELINE_WORDS, COMPARISON_WORDS, meta_words
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -37,6 +36,7 @@ from fleetfed.shared.wire.messages import (
     Training,
     TrainPurpose,
 )
+from fleetfed.shared.wire.metric import COUNTED
 from fleetfed.shared.wire.selection import SPARE
 
 _SHORTEST_TRAINING: Final = 10.0
@@ -129,6 +129,9 @@ def training_purpose(
             sketch = tuple(map(min, enlarge(slots(budget=budget), card, base.clips.undone), slots(budget=_LARGEST)))
         else:
             counts = count_words(analytics.counts) if analytics else 0
+            if config.monitor in COUNTED:
+                # A comparison counts the release's predictions too.
+                counts *= 2
             sketch = slots(budget=budget, meta_words=words + counts, strict=True)
     return TrainPurpose(
         model_version=base.version,

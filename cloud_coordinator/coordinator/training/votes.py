@@ -2,8 +2,8 @@
 
 A gateway checks each update of a plain round. In a secure round, only whole sums are checked, modulo 2**64, so one
 device can write any plausible numbers for all devices of its sum. Therefore each sum is one vote, however many devices
-or examples it claims. A number that too few sums report is *unconfirmed*: it can pause rounds and hold back a release
-after a large fall, which an operator can undo. It triggers no other decision.
+or examples it claims. A number that too few sums report is *unconfirmed*: it can pause rounds and decide about a
+release candidate. It triggers no other decision.
 """
 
 from __future__ import annotations
@@ -13,9 +13,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from fleetfed.shared.aggregate.analytics import Comparison, ProfileSum
-from fleetfed.shared.aggregate.meta import MetaSum, Report
+from fleetfed.shared.aggregate.meta import Comparison, MetaSum, Report
+from fleetfed.shared.aggregate.profile import ProfileSum
 
+TOO_FEW_SUMS: Final = (
+    "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Add direct gateways, "
+    "or set aggregation.minimum_sums = 1 to trust every device"
+)
+CANNOT_END: Final = (
+    f"the target and early stopping cannot end this run. {TOO_FEW_SUMS}. Alternatively, configure a [validation] set"
+)
 _MAX_HELD_OUT: Final = 4
 """Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
 _OCTAVES: Final = 1.5
@@ -33,13 +40,12 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
     if not votes or total.training_loss is None:
         return total
     held = [each for each in votes if each.holdout_examples]
-    comparisons = [each.comparison for each in votes if each.comparison is not None]
     profiles = [each.profile for each in votes if each.profile is not None]
-    counts = zip(Report, map(len, (votes, held, comparisons, profiles)), strict=True)
+    counts = zip(Report, map(len, (held, profiles)), strict=True)
     return replace(
         _holdout(total, held) if held else total,
         training_loss=trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
-        comparison=total.comparison and _comparison(total.comparison, comparisons),
+        comparison=_comparison(votes),
         profile=total.profile and _profile(total.profile, profiles),
         unconfirmed=frozenset(report for report, count in counts if 0 < count < minimum),
     )
@@ -68,9 +74,21 @@ def trim(total: float, votes: Sequence[float]) -> float:
     return min(max(total, ordered[out]), ordered[-1 - out])
 
 
+def trim_comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
+    """Apply `trim` to the release's score and to the candidate's gain."""
+    release = trim(total.release, [vote.release for vote in votes])
+    gain = trim(total.candidate - total.release, [vote.candidate - vote.release for vote in votes])
+    return replace(total, candidate=max(0.0, release + gain), release=release)
+
+
+def _capped_examples(sums: Sequence[tuple[int, int]]) -> list[int]:
+    """Return the weight of each sum, given its numbers of held-out examples and of devices."""
+    most = _MAX_HELD_OUT * statistics.median_low(examples / devices for examples, devices in sums)
+    return [min(examples, round(most * devices) or 1) for examples, devices in sums]
+
+
 def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
-    most = _MAX_HELD_OUT * statistics.median_low(each.holdout_examples / each.count for each in votes)
-    weights = [min(each.holdout_examples, round(most * each.count) or 1) for each in votes]
+    weights = _capped_examples([(vote.holdout_examples, vote.count) for vote in votes])
 
     def mean(whole: float | None, values: Sequence[float]) -> float:
         capped = whole is None or sum(weights) < total.holdout_examples
@@ -88,14 +106,18 @@ def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
     )
 
 
-def _comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
-    older = trim(total.older, [each.older for each in votes])
-    gain = trim(total.newer - total.older, [each.newer - each.older for each in votes])
-    better = trim(total.better / total.devices, [each.better / each.devices for each in votes])
-    worse = trim(total.worse / total.devices, [each.worse / each.devices for each in votes])
-    return replace(
-        total, older=older, newer=older + gain, better=round(better * total.devices), worse=round(worse * total.devices)
+def _comparison(votes: Sequence[MetaSum]) -> Comparison | None:
+    compared = [(vote.comparison, vote.count) for vote in votes if vote.comparison is not None]
+    if not compared:
+        return None
+    comparisons = [comparison for comparison, _ in compared]
+    weights = _capped_examples([(comparison.examples, devices) for comparison, devices in compared])
+    total = Comparison(
+        examples=sum(weights),
+        candidate=statistics.fmean([comparison.candidate for comparison in comparisons], weights),
+        release=statistics.fmean([comparison.release for comparison in comparisons], weights),
     )
+    return trim_comparison(total, comparisons)
 
 
 def _profile(total: ProfileSum, votes: Sequence[ProfileSum]) -> ProfileSum:

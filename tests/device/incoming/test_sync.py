@@ -37,6 +37,9 @@ class Notes:
         self.bad: list[RejectReason] = []
         """Reasons for which the next installations fail."""
 
+    def keep_active(self, release: Release | None) -> None:
+        pass
+
     def raise_floor(self, version: int, _signer: bytes) -> None:
         self.floor = max(self.floor, version)
 

@@ -57,7 +57,7 @@ def decision(log: ReleaseLog, *, latest: int, model: int, back: bool = False) ->
 def add(log: ReleaseLog, model: int, *sites: str, version: int = 0) -> ReleaseLog:
     of = PUBLISHED[model][0]
     release = Release(version=version or model, sha256=of.sha256, card=of.card, file=of.full, decided=0, sites=sites)
-    return log.add(release, None, now=0)
+    return log.add(release, now=0)
 
 
 def roll_back(log: ReleaseLog, stage: ReleaseStage) -> ReleaseLog:

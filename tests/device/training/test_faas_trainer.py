@@ -10,19 +10,31 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing import training_jobs
 from fleetfed_testing.brokers import free_port
-from fleetfed_testing.functions import FunctionServer, function_server
+from fleetfed_testing.functions import SECRET, FunctionServer, function_server
+from fleetfed_testing.training_jobs import Fixed
 
 from fleetfed.device.config import DeviceConfig, FaasConfig
+from fleetfed.device.faas.function import TrainingFunction
 from fleetfed.device.training import faas_trainer as faas
+from fleetfed.device.training.faas_messages import Reply
 from fleetfed.device.training.faas_trainer import FunctionTrainer
 from fleetfed.device.training.tflite import TfliteTrainer
-from fleetfed.device.training.trainer import Trained, TrainingCancelledError, TrainingDeclinedError, TrainingTask
+from fleetfed.device.training.trainer import (
+    Signals,
+    Trained,
+    TrainingCancelledError,
+    TrainingDeclinedError,
+    TrainingTask,
+)
 from fleetfed.models import zoo
 from fleetfed.sdk.data import datasets
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
+from tests.device.training.test_comparison import comparing
 
 MODEL = zoo.load("digits", 1)
 DEVICE = {"identity": ".", "state": ".", "broker": {"host": "none"}}
@@ -73,6 +85,30 @@ def test_failed_call_is_retried_and_result_matches_local_training(server: Functi
     assert server.failures == 4
     assert there.evaluate(task(server.data)) == here.evaluate(task(server.data))
     assert there.prepare(MODEL.card) == here.prepare(MODEL.card)
+
+
+def test_function_compares_with_the_release_like_local_training(server: FunctionServer, tmp_path: Path) -> None:
+    (tmp_path / "release").write_bytes(zoo.load("digits", 2).data)
+    job = replace(comparing(), model=server.data / "digits.tflite", release=tmp_path / "release")
+    there, here = (job.work()(trainer, Signals()).comparison for trainer in (remote(server), local(server.data)))
+    assert there is not None
+    assert there == here
+
+
+def without_evaluate(_: DeviceConfig) -> Fixed:
+    return Fixed(training_jobs.trained())
+
+
+def test_function_that_cannot_evaluate_trains_without_a_comparison(
+    server: FunctionServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    function = TrainingFunction({}, secret=SECRET, trainer=f"{__name__}:without_evaluate")
+    trainer = remote(server)
+    monkeypatch.setattr(
+        trainer, "_post", lambda body, limit: codec.decode(Reply, function.answer(SECRET, body)[2], limit=limit)
+    )
+    file = server.data / "digits.tflite"
+    assert replace(comparing(), model=file, release=file).work()(trainer, Signals()).comparison is None
 
 
 def test_function_returns_partial_work_when_the_time_budget_expires(server: FunctionServer) -> None:

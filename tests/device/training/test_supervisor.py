@@ -278,7 +278,7 @@ def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_p
         plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
         work = Train(
             plan=plan, training=plan.train.training, card=CARD, model=tmp_path, rng=np.random.default_rng(0),
-            compared=(), until=time.monotonic(),
+            until=time.monotonic(),
         )  # fmt: skip
         process.run(work, Signals(cancelled))
 
@@ -312,7 +312,6 @@ def test_slow_start_is_announced_and_does_not_use_the_time_budget(tmp_path: Path
         card=CARD,
         model=tmp_path,
         rng=np.random.default_rng(0),
-        compared=(),
         until=time.monotonic(),
     )
     with closing(TrainerProcess(settings, tmp_path)) as process:

@@ -26,7 +26,7 @@ from fleetfed.shared.trust.policy import (
     policy_gaps,
     stricter_floor,
 )
-from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery, VersionRef
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import (
     ClassWeight,
@@ -185,7 +185,6 @@ SAME = training_jobs.plan()
     "changes",
     [
         {"training_for": (TrainingFor(labels={"ward": "3"}),)},
-        {"analytics": AnalyticsQuery(compare=(VersionRef(version=1, sha256=bytes(32)),) * 2)},
         {"training": Training(keep_state=True)},
         {"training": Training(class_weight={"3": 10.1})},
         {"training": Training(class_weight={"0": 0.0, "1": 0.0})},

@@ -11,7 +11,7 @@ import numpy as np
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
-from fleetfed.shared.aggregate.meta import Contribution, private_meta
+from fleetfed.shared.aggregate.meta import Comparison, Contribution, private_meta
 from fleetfed.shared.privacy.clipping import clip_and_round
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.secure import masking as masked
@@ -93,6 +93,7 @@ class ScriptedGateway:
         longest: devices whose updates it says are the longest.
         training_time: milliseconds that each device needs.
         answers: each device's answers to an analytics query, by the names of `Contribution`.
+        scores: the held-out score of each version so far, by its hash.
         usage: what each device reports.
     """
 
@@ -118,6 +119,15 @@ class ScriptedGateway:
         self.training_time = 0
         self.usage: Usage | None = None
         self.answers: dict[str, Any] = {}
+        self.scores: dict[bytes, float] = {}
+
+    def compare(self, plan: Plan, score: float) -> Comparison | None:
+        """The answer of a device whose data never change, if the plan's model has this score."""
+        if plan.model is not None:
+            self.scores[plan.model.model_sha256] = score
+        if plan.compare is None:
+            return None
+        return Comparison(examples=10, candidate=score, release=self.scores.get(plan.compare.sha256, score))
 
     def _mode(self, plan: Plan) -> str:
         return self.mode or ("secure" if plan.secure else "dp" if plan.privacy else "plain")
@@ -176,7 +186,9 @@ class ScriptedGateway:
         if self._mode(plan) == "dp":
             values, meta = clipped_contribution(plan, ring, (seed, self.devices.index(device)))
         else:
-            values, meta = contribution_of(device, ring, seed=seed, correct=self.correct, **self.answers)
+            comparison = self.compare(plan, 0.5 if self.correct is None else self.correct / 10)
+            answers = {"comparison": comparison} | self.answers
+            values, meta = contribution_of(device, ring, seed=seed, correct=self.correct, **answers)
         layout = ring.layout
         shape: dict[str, Any] = {"dimension": layout.dimension, "meta_words": layout.meta_words, "usage": self.usage}
         site, now = self.site_of.get(device, self.name), plan.opened + self.training_time

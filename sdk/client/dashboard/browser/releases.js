@@ -3,14 +3,17 @@
 const releaseIn = (state) => shown.releases.releases?.find((release) => release.state === state);
 
 function drawReleases() {
-  const { releases, held, every } = shown.releases;
+  const { releases, held, every, rejected } = shown.releases;
   const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
   const section = byId("releases");
   section.hidden = !releases;
   if (section.hidden) return;
   section.querySelector("p").textContent = [
     current ? `Version ${current.version} is released${heldBack(current)}.` : "No version is released yet.",
+    current && gateResult(current),
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
+    canary && gateResult(canary),
+    rejected?.length && `Version ${rejected[0].version} was rejected, because ${rejected[0].reason}.`,
     held ? "Automatic releases are on hold." : releaseSchedule(every),
   ].filter(Boolean).join(" ");
   fill(byId("rollouts"), [current, canary].filter((release) => release?.rollout).map(rolloutItem));
@@ -39,6 +42,13 @@ function drawReleases() {
     }),
   ];
   fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);
+}
+
+function gateResult({ comparison }) {
+  if (!comparison) return "";
+  const [own, other] = [comparison.candidate, comparison.release].map((score) => Number(score.toPrecision(4)));
+  const release = `release ${comparison.release_version}`;
+  return `Its ${comparison.metric} was ${own}, and ${release} scored ${other} on the same examples.`;
 }
 
 function releaseSchedule(every) {

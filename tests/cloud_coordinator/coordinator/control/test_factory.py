@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.wire.messages import Command
 
 
 async def test_the_status_shows_warnings_that_arise_after_the_handler_was_built(world: World) -> None:
     before = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
-    world.coordinator.unconfirmed.add(Report.HOLDOUT, "the accuracy fell", round_=0)
     world.coordinator.machine.measurement_rejected = "the evaluation could not open"
     after = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
-    evaluation, unconfirmed = (each for each in after if each not in before)
+    (evaluation,) = (each for each in after if each not in before)
     assert evaluation == "the evaluation could not open"
-    assert "the accuracy fell" in unconfirmed

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.commands import OPERATIONS, Query
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import MessageKind
@@ -42,8 +42,9 @@ async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: 
     world.coordinator.context.verifier.policy = UNRESTRICTED
     feed = feed_of(world)
     matrix = (np.diag([4, 0, 1, 1, 1]) + np.roll(np.diag([10, 7, 6, 6, 6]), 1, axis=1)).ravel().tolist()
-    comparison = Comparison(examples=10, newer=0.9, older=0.6, better=1, worse=0)
+    comparison = Comparison(examples=10, candidate=0.9, release=0.6)
     north.answers = {"counts": (42, 0, *matrix), "comparison": comparison, "profile": (*[0.2] * 5, *INPUTS)}
+    north.answers["release_counts"] = north.answers["counts"]
     north.correct = 9
     await world.ask(
         "round.start",
@@ -61,7 +62,7 @@ async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: 
 
     text = await read_everything(world, role)
     assert all(each in text for each in ("holdout_recall", "have drifted"))
-    assert ("'newer':" in text) == (monitor == "accuracy")
+    assert "'candidate':" in text
     assert {each for each in COUNTS if each in text} == (COUNTS if role == "operator" else set())
     assert not {each for each in COUNTS if each in str(world.coordinator.status.current())}
     feed.publish()

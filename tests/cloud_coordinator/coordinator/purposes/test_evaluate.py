@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
+from tests.cloud_coordinator.coordinator.training.test_guard import rounds
 
 INPUTS = (0.0,) * 12 + (1.0,) * 12
 
@@ -82,18 +82,16 @@ async def test_evaluation_that_cannot_open_warns_and_leaves_state_idle(tmp_path:
     await world.close()
 
 
-async def test_device_scores_roll_back_a_release_that_passed_validation(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=2)
-    judged_by(world, ScriptedEvaluator(0.9, 0.95, 0.95))
-    north.answers = {"comparison": Comparison(examples=10, newer=0.7, older=0.9, better=0, worse=1)}
-    await world.ask(Command.ROUND_START, rounds=0)
-    seen = []
-    for _ in range(3):
-        await world.run_round(north)
-        seen.append((*named(world), world.plan()[0].analytics is not None))
-    assert seen == [(1, False), (3, True), (1, False)]
-    latest = (await world.ask(Command.RELEASE_LIST)).result["releases"][0]
-    assert (latest["state"], latest["reason"]) == ("worse", "worse on 3 of 3 devices: accuracy 0.7, previously 0.9")
+async def test_an_evaluation_shows_both_scores_and_releases_nothing(tmp_path: Path) -> None:
+    world, north = await started(tmp_path)
+    north.correct = 7
+    await rounds(world, north, 1)
+    north.correct = 9
+    await world.ask(Command.ROUND_EVALUATE)
+    await world.run_round(north)
+    scores = (await status(world))["history"][-1]["comparison"]
+    assert (scores["candidate"], scores["release"], scores["release_version"]) == (0.9, 0.7, 1)
+    assert named(world) == [1]
     await world.close()
 
 
@@ -106,6 +104,7 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     await world.pass_time(1_000)
     await world.run_round(north)
     north.answers, north.correct = {"profile": (0.6, 0.1, 0.1, 0.1, 0.1, *INPUTS)}, 6
+    north.scores.clear()
     for _ in range(3):
         assert "drifted" not in str((await status(world))["warnings"])
         await world.restart()
@@ -115,13 +114,13 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
         await world.pass_time(10_000)
         await world.run_round(north)
     (warning,) = (await status(world))["warnings"]
-    assert warning.endswith("drifted since release 3: class 0 went from 20% to 60% of the labels")
+    assert warning.endswith("drifted since release 4: class 0 went from 20% to 60% of the labels")
     if retrain:
         for _ in range(3):
             await world.run_round(north)
         assert named(world) == [6], "although the old data were easier"
         assert not (await status(world))["warnings"]
-        north.answers["comparison"] = Comparison(examples=10, newer=0.9, older=0.6, better=1, worse=0)
+        north.answers["comparison"] = Comparison(examples=10, candidate=0.9, release=0.6)
         await world.pass_time(1_000)
         await world.run_round(north)
         assert named(world) == [7], "the last version of the run, which no training round has measured"

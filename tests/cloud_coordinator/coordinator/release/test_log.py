@@ -13,25 +13,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.release.gate import Decision
 from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseStage,
     Verdict,
-    candidate,
     due,
     judge,
-    judge_scores,
-    sure_gain,
 )
-from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.storage.records import VERSION
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
@@ -39,10 +34,6 @@ REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
 
 def release(version: int, **stage: Any) -> Release:
     return Release(version=version, sha256=version.to_bytes(32, "big"), card=REF, file=REF, decided=0, **stage)
-
-
-def score(accuracy: float) -> Score:
-    return Score(Metric.ACCURACY, accuracy)
 
 
 def devices(count: int, held_back: int) -> list[DeviceList]:
@@ -61,33 +52,22 @@ def devices(count: int, held_back: int) -> list[DeviceList]:
     ]
 
 
-def test_release_tolerance_is_relative_to_the_best_release() -> None:
-    log = ReleaseLog().add(release(1), score(0.95), now=1).add(release(11), score(0.94), now=2)
-    assert not log.is_worse(score(0.9301), 0.02)
-    assert log.is_worse(score(0.9299), 0.02)
-    assert not log.is_worse(Score(Metric.ACCURACY, 0.5, held_out=True), 0.02), "another measure"
-    errors = ReleaseLog().add(release(1), Score(Metric.ERROR, 2.0), now=1)
-    assert not errors.is_worse(Score(Metric.ERROR, 2.03), 0.02)
-    assert errors.is_worse(Score(Metric.ERROR, 2.05), 0.02)
-
-
 def test_later_releases_inherit_the_rollback_marker() -> None:
-    log = ReleaseLog().add(release(5, rollback=5), None, now=1)
+    log = ReleaseLog().add(release(5, rollback=5), now=1)
     for version in range(6, 100):
-        log = log.add(release(version), None, now=1)
+        log = log.add(release(version), now=1)
     assert log.named[0].rollback == 5
-    assert log.add(release(4), None, now=1).named[0].rollback == 0
+    assert log.add(release(4), now=1).named[0].rollback == 0
 
 
 def test_a_release_that_devices_hold_back_is_rolled_back() -> None:
-    log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11), score(0.95), now=2)
+    log = ReleaseLog().add(release(1), now=1).add(release(11), now=2)
     assert judge(log, devices(20, held_back=4), 100).named == log.named, "a fifth is not more than a fifth"
     back = judge(log, devices(20, held_back=5), 100)
     assert [each.version for each in back.named] == [1]
     worse = back.last(ReleaseStage.WORSE)
     assert worse is not None
     assert worse.reason == "5 of 20 devices are holding it back: model_worse (5)"
-    assert not back.is_worse(score(0.9), 0.02), "a withdrawn release is no measure for later ones"
 
 
 def test_release_verdict_ignores_lost_devices_and_storage_failures() -> None:
@@ -99,7 +79,7 @@ def test_release_verdict_ignores_lost_devices_and_storage_failures() -> None:
 
 
 def test_canary_is_promoted_unless_its_devices_hold_it_back() -> None:
-    log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11, fraction=0.5), score(0.95), now=2)
+    log = ReleaseLog().add(release(1), now=1).add(release(11, fraction=0.5), now=2)
     canary, active = log.named
     assert (canary.version, active.version) == (11, 1)
     verdict = Verdict.of(canary, devices(100, held_back=100))
@@ -112,13 +92,13 @@ def test_canary_is_promoted_unless_its_devices_hold_it_back() -> None:
 
 @given(st.lists(st.sampled_from(["all", "some", "promote", "worse", "withdrawn"]), max_size=70), st.data())
 def test_any_release_sequence_keeps_a_release_for_all_devices(steps: list[str], data: st.DataObject) -> None:
-    log = ReleaseLog().add(release(1), None, now=5)
+    log = ReleaseLog().add(release(1), now=5)
     decided = log.decided
     for version, step in enumerate(steps, 2):
         now = data.draw(st.integers(0, 10), label="the clock may be set back")
         before = log.named[0]
         if step in ("all", "some"):
-            log = log.add(release(version, fraction=1.0 if step == "all" else 0.1), None, now=now)
+            log = log.add(release(version, fraction=1.0 if step == "all" else 0.1), now=now)
         elif step == "promote":
             log = log.promote(now) if log.last(ReleaseStage.CANARY) else log
         else:
@@ -135,16 +115,16 @@ def test_any_release_sequence_keeps_a_release_for_all_devices(steps: list[str], 
 
 
 def test_active_release_is_retained_after_many_canaries() -> None:
-    log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
+    log = ReleaseLog().add(release(1), now=1).add(release(2), now=2)
     for version in range(3, 100):
-        log = log.add(release(version, fraction=0.1), None, now=version)
+        log = log.add(release(version, fraction=0.1), now=version)
     assert [each.version for each in log.needed] == [99, 2, 1]
     assert len(log.records) == 50
 
 
 @pytest.mark.parametrize("selection", [{"sites": ("mars",)}, {"labels": {"a": "b"}}, {"fraction": 0.0001}])
 def test_a_canary_that_selects_no_device_is_not_promoted(selection: dict[str, Any]) -> None:
-    log = ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
+    log = ReleaseLog().add(release(1), now=1).add(release(2, **selection), now=2)
     judged = judge(log, devices(20, held_back=0), 100)
     assert [each.version for each in judged.named] == [1]
     assert (judged.records[1].stage, judged.records[1].reason) == (
@@ -154,7 +134,7 @@ def test_a_canary_that_selects_no_device_is_not_promoted(selection: dict[str, An
 
 
 def two_releases(**selection: Any) -> ReleaseLog:
-    return ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
+    return ReleaseLog().add(release(1), now=1).add(release(2, **selection), now=2)
 
 
 def test_a_promoted_canary_is_a_new_decision_for_all_devices() -> None:
@@ -186,94 +166,33 @@ def test_a_canary_that_was_judged_during_a_hold_is_due_again_afterward() -> None
     assert due(replace(judged, held=False), config) == 60_002
 
 
-@pytest.mark.parametrize("fraction", [0.5, 1.0])
-def test_a_release_that_scores_beyond_the_tolerance_is_rolled_back_with_its_comparison(fraction: float) -> None:
-    log = two_releases(fraction=fraction)
-    scores = Comparison(devices=9, examples=90, newer=0.5, older=0.75, better=0, worse=8)
-    assert judge_scores(log, scores, Metric.ACCURACY, tolerance=0.25, now=100).named == log.named
-    back = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.24, now=100)
-    assert back.named == (replace(release(1), decided=100),)
-    assert back.records[1].comparison == scores
-    assert back.records[1].reason == "worse on 8 of 9 devices: accuracy 0.5, previously 0.75"
+def test_used_tolerance_survives_a_trial_period_but_not_an_operator_or_a_rollback() -> None:
+    active = two_releases().add(release(3), now=3, decision=Decision(version=3, lost=0.004))
+    canary = active.add(release(4, fraction=0.5), now=4, decision=Decision(version=4, lost=0.008))
+    assert (canary.lost, canary.promote(5).lost) == (0.004, 0.008)
+    assert canary.add(release(5, fraction=0.5), now=5).lost == 0.004
+    assert canary.promote(5, by_operator=True).lost == 0
+    assert active.add(release(5), now=5, reason="released by an operator").lost == 0
+    for log in (canary, canary.promote(5)):
+        back = log.roll_back(ReleaseStage.WITHDRAWN, "", 6)
+        assert back is not None
+        assert (back.named[0].version, back.lost) == (3, 0)
 
 
-@pytest.mark.parametrize(("better", "worse", "gain"), [(8, 0, 0.25), (4, 4, 0.0), (0, 8, 0.0)])
-def test_a_gain_is_sure_only_if_most_devices_agree(better: int, worse: int, gain: float) -> None:
-    scores = Comparison(devices=9, examples=90, newer=0.75, older=0.5, better=better, worse=worse)
-    assert sure_gain(scores, Metric.ACCURACY) == gain
+async def test_the_last_version_of_a_run_waits_for_neither_the_interval_nor_a_canary(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=2, sites=("north",))
+    judged_by(world, ScriptedEvaluator(0.9, 0.9, 0.9))
+    await rounds(world, north, 3)
+    assert named(world) == [4, 1]
+    await world.close()
 
 
-@pytest.mark.parametrize(("reason", "is_worse"), [("", True), ("an operator chose it", False)])
-def test_the_lowest_error_is_the_baseline_until_a_release_is_chosen(reason: str, is_worse: bool) -> None:
-    low, high = Score(Metric.ERROR, 1.0), Score(Metric.ERROR, 2.0)
-    log = ReleaseLog().add(release(1), low, now=1).add(release(2), high, now=2, reason=reason)
-    assert log.is_worse(high, 0.1) == is_worse
-
-
-VALIDATED = ReleaseLog().add(release(10), score(0.75), now=1)
-HELD_OUT = ReleaseLog().add(release(10), Score(Metric.ACCURACY, 0.75, held_out=True), now=1)
-WITH_CANARY = VALIDATED.add(release(11, fraction=0.5), None, now=2)
-GOOD, BAD = {"accuracy": 0.5}, {"accuracy": 0.49}
-
-
-def chosen(
-    log: ReleaseLog, number: int, metrics: dict[str, float], *, last: bool = False, **options: Any
-) -> int | None:
-    """Return the version to release after the round that made this one. It and its base have the same metrics."""
-    made = replace(VERSION, version=number, metrics=metrics, card_ref=REF)
-    config = ReleaseConfig(every=5, tolerance=0.25)
-    found = candidate(log, config, base=replace(made, version=number - 1), made=made, last=last, **options)
-    return None if found is None else found.version
-
-
-@pytest.mark.parametrize(
-    ("log", "number", "metrics", "expected"),
-    [
-        pytest.param(ReleaseLog(), 5, BAD, None, id="too soon after the first model"),
-        pytest.param(ReleaseLog(), 6, BAD, 6, id="first release"),
-        pytest.param(VALIDATED, 14, GOOD, None, id="too soon"),
-        pytest.param(VALIDATED, 15, GOOD, 15, id="at the tolerance"),
-        pytest.param(VALIDATED, 99, BAD, None, id="a validation score never expires"),
-        pytest.param(VALIDATED, 16, {}, 15, id="no score"),
-        pytest.param(replace(VALIDATED, held=True), 15, GOOD, None, id="held"),
-        pytest.param(replace(VALIDATED, restarted=10), 16, {}, 15, id="continues a published release"),
-        pytest.param(WITH_CANARY, 20, GOOD, None, id="a canary is out"),
-        pytest.param(HELD_OUT, 41, {"holdout_accuracy": 0.1}, None, id="worse on held-out examples"),
-        pytest.param(HELD_OUT, 42, {"holdout_accuracy": 0.1}, 41, id="a held-out score expires"),
-        pytest.param(HELD_OUT, 16, {"holdout_accuracy": 0.1, UNCONFIRMED: 1}, 15, id="unconfirmed"),
-    ],
-)
-def test_a_version_is_chosen_if_it_is_due_and_not_known_to_be_worse(
-    log: ReleaseLog, number: int, metrics: dict[str, float], expected: int | None
-) -> None:
-    assert chosen(log, number, metrics) == expected
-
-
-def test_the_last_version_of_a_run_waits_for_neither_the_interval_nor_a_canary() -> None:
-    assert chosen(WITH_CANARY, 12, GOOD, last=True) == 12
-
-
-def test_the_monitor_decides_which_version_is_chosen() -> None:
-    assert chosen(VALIDATED, 16, BAD | {"holdout_f1": 0.9}, monitor=Metric.F1) == 15
-
-
-@pytest.mark.parametrize(
-    ("log", "metrics", "expected"),
-    [
-        pytest.param(VALIDATED, GOOD, 20, id="as good"),
-        pytest.param(VALIDATED, BAD, None, id="worse"),
-        pytest.param(VALIDATED, {}, None, id="no score"),
-        pytest.param(VALIDATED, {"holdout_accuracy": 0.9}, None, id="other examples"),
-        pytest.param(VALIDATED.revalidated({}), GOOD, None, id="outdated"),
-        pytest.param(HELD_OUT, {"holdout_accuracy": 0.9, UNCONFIRMED: 1}, None, id="unconfirmed"),
-    ],
-)
-def test_another_model_is_chosen_only_if_it_is_known_to_be_as_good(
-    log: ReleaseLog, metrics: dict[str, float], expected: int | None
-) -> None:
-    restarted = replace(log, restarted=11)
-    assert chosen(restarted, 20, metrics) == expected
-    assert chosen(restarted, 20, metrics, caught_up=True) is not None
+@pytest.mark.long
+async def test_status_warns_if_canary_releases_never_reach_all_devices(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("mars",))
+    await rounds(world, north, 11)
+    assert "applications still use version 1" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
 
 
 async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> None:
@@ -333,23 +252,6 @@ async def test_canary_period_is_not_shortened_by_fast_rounds(tmp_path: Path) -> 
     await world.close()
 
 
-@pytest.mark.parametrize(
-    ("newer", "better", "worse", "used"),
-    [(0.8, 5, 15, 1), (0.8, 0, 3, 1), (0.895, 5, 15, 2), (0.8, 9, 11, 2), (0.1, 0, 1, 2)],
-    ids=["worse", "three devices", "within the tolerance", "as often better", "one device"],
-)
-def test_summed_scores_roll_back_a_significantly_worse_release(
-    newer: float, better: int, worse: int, used: int
-) -> None:
-    log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
-    scores = Comparison(devices=20, examples=400, newer=newer, older=0.9, better=better, worse=worse)
-    judged = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3)
-    assert [each.version for each in judged.named] == [used]
-    assert not judged.to_compare
-    kept = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3, obstacle="version 1 is untrained")
-    assert [each.version for each in kept.named] == [2]
-
-
 async def test_on_demand_coordinator_stays_busy_until_canary_is_evaluated(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
@@ -385,9 +287,13 @@ async def test_a_published_model_is_released_once_it_is_as_good_as_the_release(t
     await world.close()
 
 
-async def test_a_published_model_without_a_comparable_score_waits_for_an_operator(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "answers"), [("other", {}), ("small", {"comparison": None})])
+async def test_a_published_model_without_a_comparable_score_waits_for_an_operator(
+    tmp_path: Path, name: str, answers: dict[str, None]
+) -> None:
     world, north = await started(tmp_path, every=1)
-    await publish_other(world)
+    north.answers = answers
+    await publish_other(world, name)
     await world.restart()
     await world.join(north)
     await rounds(world, north, 2)

@@ -41,7 +41,7 @@ def release(world: World, version: int, *, fraction: float = 1.0, model: BuiltMo
     world.coordinator.context.blobs.put(file.data, card.data)
     sha256 = hashlib.sha256(model.data).digest()
     new = Release(version=version, sha256=sha256, card=card.ref, file=file.ref, decided=0, fraction=fraction)
-    registry.change_releases(registry.releases.add(new, None, now=world.clock.now))
+    registry.change_releases(registry.releases.add(new, now=world.clock.now))
     return model.data
 
 

@@ -2,56 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.small_models import with_output, write_model
 
 from fleetfed.cloud_coordinator.coordinator import service
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, blocked, sure_gain
-from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import Metric, Score
-from tests.cloud_coordinator.coordinator.release.test_log import release, score
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_divergence import play
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
-from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
-
-DEPLOYED = ReleaseLog().add(release(1), score(1.0), now=1)
+from tests.cloud_coordinator.coordinator.training.test_votes import Fleet, tie
 
 
 @pytest.mark.parametrize("devices", [10, 20, 200])
 def test_one_device_with_only_faults_is_not_divergence(devices: int) -> None:
     assert not play([1.0] * 6 + [1 - 1 / devices] * 6, examples=10 * devices, devices=devices, chance=0.5).divergence
-
-
-@pytest.mark.parametrize(("newer", "outvoted"), [(0.99, False), (0.9, True)])
-def test_nineteen_devices_outvote_one_only_if_the_mean_is_worse(newer: float, outvoted: bool) -> None:
-    votes = Comparison(devices=20, examples=2000, newer=newer, older=0.97, better=1, worse=19)
-    assert (sure_gain(votes, Metric.ACCURACY) < 0) == outvoted
-
-
-def test_a_promoted_version_is_the_baseline_for_later_ones() -> None:
-    log = DEPLOYED.add(release(9), score(0.97), now=2, reason="released by an operator")
-    assert not log.is_worse(score(0.97), 0.01)
-    assert log.is_worse(score(0.95), 0.01)
-
-
-def test_three_blocked_versions_cause_a_warning_with_the_remedies() -> None:
-    def warning(*accuracies: float, log: ReleaseLog = DEPLOYED) -> str:
-        scores: list[tuple[int, Score]] = list(enumerate(map(score, accuracies), 2))
-        return blocked(log, ReleaseConfig(), scores[::-1], "promote")
-
-    for part in ("version 4 has accuracy 0.97", "release 1 had 1.", "validation set", "`promote`", "release.tolerance"):
-        assert part in warning(0.9, 0.9, 0.97)
-    assert not warning(0.9, 0.9)
-    assert not warning(0.9, 1.0, 0.9)
-    assert not warning(0.9, 0.9, 0.9, log=replace(DEPLOYED, held=True))
 
 
 async def test_promoting_an_unmeasured_version_lifts_a_held_out_block(tmp_path: Path) -> None:
@@ -75,17 +43,19 @@ async def test_promoting_an_unmeasured_version_lifts_a_held_out_block(tmp_path: 
 async def test_a_lower_score_at_one_site_does_not_block_secure_rounds_or_releases(tmp_path: Path, sites: int) -> None:
     fleet = Fleet(tmp_path, sites)
     await fleet.rounds(2)
-    await fleet.rounds(2, holdout_score=0.7)
+    await fleet.rounds(2, holdout_score=0.7, comparison=tie(0.7))
     assert named(fleet.world) == [4]
     await fleet.world.close()
 
 
-async def test_a_changed_validation_set_replaces_the_baselines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_changed_validation_set_scores_the_release_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world, north = await started(tmp_path, every=1)
     judged_by(world, ScriptedEvaluator(1.0, 0.97))
     await rounds(world, north, 2)
-    # Half of the new set are faults. The first two scores are those of the latest version and of the release.
-    monkeypatch.setattr(service, "make_evaluator", lambda _: ScriptedEvaluator(0.55, 0.5, 0.45, 0.9))
+    # Half of the new set are faults. The first score is that of the latest version, and the third the release's.
+    monkeypatch.setattr(service, "make_evaluator", lambda _: ScriptedEvaluator(0.55, 0.45, 0.5, 0.9))
     await world.restart()
     await world.join(north)
     await rounds(world, north, 1)

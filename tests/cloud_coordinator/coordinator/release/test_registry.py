@@ -20,7 +20,7 @@ async def test_only_a_change_of_the_active_releases_publishes_a_manifest(tmp_pat
     registry.change_releases(replace(registry.releases, held=True))
     assert len(world.sent.on(topic)) == published
     canary = replace(registry.releases.named[0], fraction=0.5)
-    registry.change_releases(registry.releases.add(canary, None, now=world.clock.now))
+    registry.change_releases(registry.releases.add(canary, now=world.clock.now))
     assert len(world.sent.on(topic)) == published + 1
     assert [each.fraction for each in world.manifest().releases] == [0.5, 1]
     await world.restart()

@@ -11,7 +11,7 @@ from fleetfed_testing.small_models import small_model, with_output
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, measure_drift
-from fleetfed.shared.aggregate.analytics import ProfileSum
+from fleetfed.shared.aggregate.profile import ProfileSum
 from fleetfed.shared.model.card import Input, Task
 
 CARD = with_output(small_model(width=1)[1], classes=2, class_names=("walk", "fall"))

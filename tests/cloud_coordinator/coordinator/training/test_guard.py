@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import shlex
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ GOOD = [0.9, 0.95, 0.94, 0.96, 0.95]
 
 
 class ScriptedEvaluator:
-    """Says of one version after the other what the test wants."""
+    """Says of one version after the other what the test wants. The release keeps its score, which is 0.3 at first."""
 
     examples = 1000
     chance = 0.2
@@ -34,9 +36,14 @@ class ScriptedEvaluator:
     def __init__(self, *accuracies: float) -> None:
         self.accuracies = list(accuracies)
         self.loss = 0.5
+        self.scores: dict[bytes, float] = {}
+        self.released: Callable[[], bytes] = bytes
 
     def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
-        return {card.metric: self.accuracies.pop(0), "loss": self.loss}
+        sha256 = hashlib.sha256(file).digest()
+        if sha256 != self.released():
+            self.scores[sha256] = self.accuracies.pop(0)
+        return {card.metric: self.scores.get(sha256, 0.3), "loss": self.loss}
 
 
 def settings(**changes: object) -> RoundConfig:
@@ -45,6 +52,7 @@ def settings(**changes: object) -> RoundConfig:
 
 def judged_by(world: World, evaluator: ScriptedEvaluator) -> ScriptedEvaluator:
     world.coordinator.versions.evaluator = evaluator  # type: ignore[assignment]
+    evaluator.released = lambda: world.coordinator.registry.releases.named[-1].sha256
     return evaluator
 
 

@@ -33,6 +33,9 @@ async def play(world: World, north: ScriptedGateway, *recalls: float) -> None:
     for recall in recalls:
         assert world.state() is State.COLLECTING
         north.answers, north.correct = finding(recall), 9
+        released = world.store.version(named(world)[0])
+        assert released is not None
+        north.answers["release_counts"] = finding(released.metrics.get("holdout_recall", recall))["counts"]
         await world.run_round(north)
 
 
@@ -87,7 +90,7 @@ async def test_unmeasured_monitored_metric_produces_a_warning(tmp_path: Path) ->
     await world.close()
 
 
-async def test_a_release_from_before_the_run_is_the_baseline_in_the_new_metric(tmp_path: Path) -> None:
+async def test_a_release_from_before_the_run_is_compared_in_the_new_metric(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await world.ask(Command.ROUND_START, rounds=2, metrics=["recall"])
     await play(world, north, 0.5, 0.9)

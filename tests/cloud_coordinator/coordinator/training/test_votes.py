@@ -15,8 +15,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway, Update, contribut
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.shared.aggregate.accumulator import Ring
-from fleetfed.shared.aggregate.analytics import Comparison
-from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.aggregate.meta import Comparison, Contribution
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Command, Mode, Plan
@@ -32,25 +31,34 @@ HONEST = Contribution(
     holdout_loss=0.5,
     clipped=(0, 0),
     log2_rms=(-16.0, -16.0),
-    comparison=Comparison(examples=10, newer=0.9, older=0.9, better=0, worse=0),
     profile=PROFILE,
 )
-WORSE = Comparison(examples=100, newer=0.0, older=1.0, better=0, worse=1)
+WORSE = Comparison(examples=100, candidate=0.0, release=1.0)
 SHIFTED = (0.6, 0.1, 0.1, 0.1, 0.1, *[10.0] * 12, *PROFILE[-12:])
 SITES = pytest.mark.parametrize("count", [1, 2, 3])
 LYING_SITES = pytest.mark.parametrize(("count", "liars"), [(1, 1), (2, 1), (2, 2), (3, 1), (3, 2)])
 
 
-class Site(ScriptedGateway):
-    """Five devices. The last one subtracts the others' words, so that the sum is that of five times ``claim``."""
+def tie(score: float) -> Comparison:
+    return Comparison(examples=10, candidate=score, release=score)
 
-    claim, moves = HONEST, True
+
+class Site(ScriptedGateway):
+    """Five devices. The last one subtracts the others' words, so that the sum is that of five times ``claim``.
+
+    Unless the claim has a comparison, a release gets the score that the site once claimed for it.
+    """
+
+    claim, moves, compares = HONEST, True, True
 
     def train(self, plan: Plan, plan_hash: Digest, ring: Ring, *, seed: int = 0) -> list[Update]:
         untrained: dict[str, Any] = {} if ring.layout.dimension else {"weight": 1, "clipped": (), "log2_rms": ()}
         honest, count = ring.meta.encode(replace(HONEST, **untrained)), np.uint64(len(self.devices))
-        lie = count * ring.meta.encode(replace(self.claim, **untrained)) - (count - np.uint64(1)) * honest
-        return [
+        comparison = self.claim.comparison or self.compare(plan, self.claim.holdout_score)
+        claim = replace(self.claim, comparison=comparison if self.compares else None, **untrained)
+        lie = count * ring.meta.encode(claim) - (count - np.uint64(1)) * honest
+        scores = dict(self.scores)
+        updates = [
             self.update(
                 device,
                 plan,
@@ -62,6 +70,8 @@ class Site(ScriptedGateway):
             )
             for device in self.devices
         ]
+        self.scores = scores
+        return updates
 
 
 class Fleet:
@@ -104,7 +114,7 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 async def test_one_forged_perfect_score_neither_blocks_releases_nor_ends_run(make: Make, count: int) -> None:
     fleet = make(count, target=0.99)
     await fleet.rounds(1)
-    await fleet.rounds(1, holdout_examples=10**8, holdout_score=1.0)
+    await fleet.rounds(1, holdout_examples=10**8, holdout_score=1.0, comparison=tie(1.0))
     await fleet.rounds(2)
     assert named(fleet.world) == [4]
     assert fleet.world.state() is State.COLLECTING
@@ -132,13 +142,26 @@ async def test_zero_score_pauses_rounds_unless_two_of_three_sums_disagree(make: 
 
 @LYING_SITES
 @pytest.mark.long
-async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
-    fleet = make(count, every=2)
+async def test_false_comparison_delays_a_release_only_while_it_lasts_and_is_not_outvoted(
+    make: Make, count: int, liars: int
+) -> None:
+    fleet = make(count)
     await fleet.rounds(3)
-    assert named(fleet.world) == [3]
-    await fleet.rounds(1, liars=liars, comparison=WORSE)
-    assert named(fleet.world) == [1 if count == 3 and liars == 2 else 3]
-    assert ("was not rolled back" in await fleet.warnings()) == (count < 3)
+    await fleet.rounds(2, liars=liars, comparison=WORSE)
+    assert named(fleet.world) == [5 if (count, liars) == (3, 1) else 3]
+    await fleet.rounds(1)
+    assert (named(fleet.world), await fleet.warnings()) == ([6], "")
+
+
+@pytest.mark.long
+async def test_one_lying_sum_of_three_cannot_let_a_worse_candidate_pass(make: Make) -> None:
+    fleet = make(3)
+    await fleet.rounds(2)
+    for site in fleet.sites:
+        site.claim = replace(HONEST, holdout_score=0.8)
+    fleet.sites[0].claim = replace(HONEST, comparison=Comparison(examples=10**8, candidate=1.0, release=0.0))
+    await fleet.world.run_round(*fleet.sites)
+    assert named(fleet.world) == [2]
 
 
 @LYING_SITES
@@ -200,28 +223,25 @@ async def test_total_weight_of_a_single_sum_causes_a_warning_if_it_jumps_or_exce
 async def test_new_data_that_lowers_the_score_of_one_site_blocks_no_release(make: Make, count: int) -> None:
     fleet = make(count)
     await fleet.rounds(2)
-    await fleet.rounds(4, holdout_score=0.8)
+    await fleet.rounds(4, holdout_score=0.8, comparison=tie(0.8))
     assert named(fleet.world) == [6]
 
 
-async def test_blocked_releases_are_listed_as_a_limit_until_the_new_data_is_learned(make: Make) -> None:
+async def test_blocked_releases_are_listed_as_a_limit_until_a_candidate_passes(make: Make) -> None:
     fleet = make(1, minimum_sums=1)
     await fleet.rounds(2)
     await fleet.rounds(4, holdout_score=0.85)
     assert "release" in fleet.world.coordinator.history[-1].report["limits"]
-    assert "release.tolerance" in await fleet.warnings()
+    assert "releases are blocked" in await fleet.warnings()
     await fleet.rounds(1, holdout_score=0.895)
     assert named(fleet.world) == [7]
-    assert "release.tolerance" not in await fleet.warnings()
+    assert "releases are blocked" not in await fleet.warnings()
 
 
 @pytest.mark.long
-async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:
+async def test_a_lucky_score_of_a_release_blocks_no_later_candidate(make: Make) -> None:
     fleet = make(3)
     await fleet.rounds(1)
-    await fleet.rounds(1, liars=3, holdout_score=1.0)
-    await fleet.rounds(10)
-    assert named(fleet.world) == [2]
-    assert "applications still use version 2" in await fleet.warnings()
-    await fleet.rounds(11)
-    assert (named(fleet.world), await fleet.warnings()) == ([23], "")
+    await fleet.rounds(1, liars=3, holdout_score=1.0, comparison=tie(1.0))
+    await fleet.rounds(1)
+    assert (named(fleet.world), await fleet.warnings()) == ([3], "")

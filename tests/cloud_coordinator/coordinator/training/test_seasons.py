@@ -1,4 +1,4 @@
-"""Weekly runs on changing data, with one masked sum (unconfirmed scores) and with three (confirmed scores)."""
+"""Covers the gate and the guard in weekly runs on changing data, with one masked sum and with three."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fleetfed_testing.small_models import with_output, write_model
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.wire.messages import Command
-from tests.cloud_coordinator.coordinator.release.test_collapse import score
+from tests.cloud_coordinator.coordinator.observers.test_gate import score
 from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
 
@@ -33,9 +33,17 @@ async def wait(fleet: Fleet, milliseconds: int) -> None:
     await fleet.world.settle()
 
 
+def change_season(fleet: Fleet, error: float) -> None:
+    """Scale the errors of all versions, so that the latest one has this error."""
+    for site in fleet.sites:
+        factor = error / site.scores[fleet.world.manifest().sha256]
+        site.scores = {sha256: factor * before for sha256, before in site.scores.items()}
+
+
 async def next_week(fleet: Fleet, *errors: float) -> None:
-    """Report the errors of three training rounds and of the evaluation round."""
+    """Report the errors of three training rounds and of the evaluation round. The first shows the new season."""
     await wait(fleet, WEEK)
+    change_season(fleet, errors[0])
     await report(fleet, *errors)
 
 
@@ -68,6 +76,7 @@ async def test_a_harder_season_lowers_the_expected_accuracy(tmp_path: Path) -> N
     fleet = Fleet(tmp_path, 1, every=5, rounds=3, repeat=WEEK / 1000)
     await score(fleet, *[0.95] * 4)
     await wait(fleet, WEEK)
+    change_season(fleet, 0.5)
     await score(fleet, *[0.5] * 4)
     assert (fleet.world.state(), named(fleet.world)) == (State.FINISHED, [6])
     await fleet.world.close()
@@ -97,7 +106,7 @@ async def test_a_wrong_learning_rate_in_a_new_season_pauses_the_schedule_and_is_
 async def test_a_slow_decay_over_several_runs_is_blocked(fleet: Fleet) -> None:
     await next_week(fleet, 2, 2.3, 2.6, 2.6)
     await next_week(fleet, 2.6, 3, 3.4, 3.4)
-    assert named(fleet.world) == [7]
+    assert named(fleet.world) == [4]
 
 
 @ONE_SUM
@@ -106,25 +115,28 @@ async def test_seasons_that_come_and_go_hide_no_slow_decay(fleet: Fleet) -> None
     await next_week(fleet, 4, 4, 4, 4)
     await next_week(fleet, 1, 1.15, 1.3, 1.3)
     await next_week(fleet, 5.2, 6, 6.8, 6.8)
-    assert named(fleet.world) == [10]
+    assert named(fleet.world) == [7]
 
 
 @ONE_SUM
-async def test_a_hundredfold_error_is_no_season(fleet: Fleet) -> None:
-    await next_week(fleet, 100, 100, 100, 100)
+async def test_a_hundredfold_error_that_the_release_does_not_share_is_no_season(fleet: Fleet) -> None:
+    await wait(fleet, WEEK)
+    await report(fleet, 100, 100, 100, 100)
     assert named(fleet.world) == [4]
 
 
 @ONE_SUM
-async def test_a_collapsed_version_does_not_measure_the_data(fleet: Fleet) -> None:
+async def test_data_that_are_harder_only_for_a_damaged_version_do_not_release_it(fleet: Fleet) -> None:
     await next_week(fleet, 1, 1.8, 1.8, 1.8)
-    await next_week(fleet, 3, 1.8, 1.8, 1.8)
+    await wait(fleet, WEEK)
+    await report(fleet, 3, 1.8, 1.8, 1.8)
     assert named(fleet.world) == [4]
 
 
 @ONE_SUM
 async def test_one_false_low_error_at_the_start_of_a_run_blocks_nothing(fleet: Fleet) -> None:
-    await next_week(fleet, 0.01, 1, 1, 1)
+    await wait(fleet, WEEK)
+    await report(fleet, 0.01, 1, 1, 1)
     assert named(fleet.world) == [7]
 
 

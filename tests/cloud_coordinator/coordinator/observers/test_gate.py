@@ -1,4 +1,4 @@
-"""A collapsed version in a fleet with one site and no validation set, whose scores nobody confirms."""
+"""The release gate in a fleet with one site and no validation set, whose scores nobody confirms."""
 
 from __future__ import annotations
 
@@ -6,18 +6,22 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from fleetfed_testing.small_models import with_output, write_model
 
-from fleetfed.cloud_coordinator.coordinator.release.collapse import collapse, held_out_score
+from fleetfed.cloud_coordinator.coordinator.training.divergence import is_guessing
 from fleetfed.models import zoo
+from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import MONITOR, NOISE, Metric
+from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.release.test_log import devices
-from tests.cloud_coordinator.coordinator.releasing import named
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
 from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
 
 
@@ -53,12 +57,15 @@ async def test_a_lasting_collapse_is_released_only_if_an_operator_names_it(ungua
     await score(unguarded, 0.9, 0.9, 0.9, *[0.5] * 22)
     await world.restart()
     assert named(world) == [3]
-    assert "down from 0.9. Check the round settings" in await unguarded.warnings()
+    assert (
+        "is 0.5, but release 3 scores 0.9 on the same held-out examples. Check the round" in await unguarded.warnings()
+    )
     assert "release promote" not in await unguarded.warnings()
     await world.ask(Command.RELEASE_PROMOTE, version=25)
     await world.join(*unguarded.sites)
-    await score(unguarded, 0.5)
-    assert (named(world), await unguarded.warnings()) == ([26], "")
+    await score(unguarded, 0.5, 0.5)
+    assert named(world) == [27]
+    assert "blocked" not in await unguarded.warnings()
 
 
 async def run(fleet: Fleet, *scores: float, **settings: Any) -> None:
@@ -83,7 +90,7 @@ async def test_the_status_names_a_rollback_after_which_releases_resume(trained: 
     assert "release promote" not in await trained.warnings()
     assert (await trained.world.ask(Command.MODEL_ROLLBACK, version=4)).error == ""
     assert await trained.warnings() == ""
-    await run(trained, 0.9, 0.85)
+    await run(trained, 0.9, 0.895)
     assert named(trained.world) == [9]
 
 
@@ -109,7 +116,7 @@ async def test_a_model_that_an_unchecked_run_left_guessing_pauses_the_next_run(t
 
 async def test_releases_do_not_follow_a_slow_decay(unguarded: Fleet) -> None:
     await score(unguarded, 0.95, 0.95, 0.88, 0.8, 0.72, 0.64, 0.56)
-    assert named(unguarded.world) == [4]
+    assert named(unguarded.world) == [2]
 
 
 async def test_one_score_of_a_pretrained_model_blocks_a_version_that_guesses(unguarded: Fleet) -> None:
@@ -122,7 +129,9 @@ async def test_one_score_of_a_pretrained_model_blocks_a_version_that_guesses(ung
 async def test_one_false_high_score_neither_pauses_rounds_nor_blocks_a_release(
     fleet: Fleet, honest_before: int
 ) -> None:
-    await score(fleet, *[0.4] * honest_before, 1.0, 0.4, 0.4)
+    await score(fleet, *[0.4] * honest_before)
+    await fleet.rounds(1, holdout_score=1.0, comparison=Comparison(examples=10, candidate=1.0, release=0.4))
+    await score(fleet, 0.4, 0.4)
     assert (fleet.world.state(), named(fleet.world)) == (State.COLLECTING, [honest_before + 3])
 
 
@@ -165,8 +174,8 @@ async def test_a_ruined_regression_is_not_released_and_pauses_rounds(fleet: Flee
 async def release_after_a_collapsed_one(fleet: Fleet, accuracy: float) -> None:
     await score(fleet, 0.9, 0.9, accuracy)
     await fleet.world.ask(Command.RELEASE_PROMOTE, version=3)
-    await score(fleet, 0.9)
-    assert named(fleet.world) == [4]
+    await score(fleet, 0.9, 0.9)
+    assert named(fleet.world) == [5]
 
 
 @pytest.mark.parametrize("accuracy", [0.2, 0.6])
@@ -174,11 +183,11 @@ async def release_after_a_collapsed_one(fleet: Fleet, accuracy: float) -> None:
 async def test_a_rollback_does_not_lead_to_a_collapsed_release(unguarded: Fleet, accuracy: float) -> None:
     await release_after_a_collapsed_one(unguarded, accuracy)
     answer = await unguarded.world.ask(Command.RELEASE_ROLLBACK)
-    assert (answer.error, named(unguarded.world)) == ("nothing_before", [4])
+    assert (answer.error, named(unguarded.world)) == ("nothing_before", [5])
     assert "`fleetfed release promote 3`" in answer.detail
 
 
-@pytest.mark.parametrize(("accuracy", "used"), [(0.6, 4), (0.8, 3)])
+@pytest.mark.parametrize(("accuracy", "used"), [(0.6, 5), (0.8, 3)])
 @pytest.mark.long
 async def test_holdbacks_restore_the_previous_release_unless_it_has_collapsed(
     unguarded: Fleet, accuracy: float, used: int
@@ -196,7 +205,7 @@ async def test_a_refused_rollback_is_a_warning_until_an_operator_releases_a_vers
     world.coordinator.fleet.update_devices("g0", devices(5, held_back=5)[0])
     assert "not rolled back" not in await unguarded.warnings()
     await world.pass_time(round(1000 * world.coordinator.context.config.release.seconds) + 31_000)
-    assert "release 4 is worse on devices, but was not rolled back" in await unguarded.warnings()
+    assert "release 5 is worse on devices, but was not rolled back" in await unguarded.warnings()
     assert "`fleetfed release promote 3`" in await unguarded.warnings()
     await world.ask(Command.RELEASE_PROMOTE, version=2)
     assert "not rolled back" not in await unguarded.warnings()
@@ -208,39 +217,137 @@ async def test_a_rollback_may_lead_to_a_release_that_later_ones_have_far_outgrow
     assert named(fleet.world) == [2]
 
 
-@pytest.mark.parametrize(("error", "collapsed"), [(2.9, False), (3.1, True)])
-def test_an_error_has_collapsed_if_it_is_half_above_the_second_lowest(error: float, collapsed: bool) -> None:
-    earlier = [{"holdout_error": each} for each in (0.0, 2.0, 2.5)]
-    assert collapse({"holdout_error": error}, earlier, chance=0.0, monitor=None).endswith("down from 2") == collapsed
+async def test_small_losses_share_one_tolerance_across_a_restart(fleet: Fleet) -> None:
+    await score(fleet, 0.9, 0.894)
+    await fleet.world.restart()
+    await fleet.world.join(*fleet.sites)
+    await score(fleet, 0.888)
+    assert named(fleet.world) == [2]
 
 
-@pytest.mark.parametrize(("noise", "counts"), [(0.05, True), (0.051, False)])
-def test_a_score_counts_only_if_dp_noise_cannot_explain_a_large_fall(noise: float, counts: bool) -> None:
-    assert (held_out_score({"holdout_recall": 0.5, NOISE: noise}, Metric.RECALL) is not None) == counts
+async def test_release_list_shows_both_scores_and_the_third_rejection_warns(fleet: Fleet) -> None:
+    await score(fleet, 0.8, 0.9, 0.85, 0.85)
+    assert await fleet.warnings() == ""
+    await score(fleet, 0.85)
+    assert "`fleetfed release promote 5`" in await fleet.warnings()
+    listed = (await fleet.world.ask(Command.RELEASE_LIST)).result
+    assert [row["version"] for row in listed["rejected"]] == [5, 4, 3]
+    for row, expected in ((listed["rejected"][0], (0.85, 0.9, 2)), (listed["releases"][0], (0.9, 0.8, 1))):
+        assert tuple(row["comparison"][name] for name in ("candidate", "release", "release_version")) == expected
+    await fleet.world.ask(Command.RELEASE_HOLD)
+    assert await fleet.warnings() == ""
+
+
+@pytest.mark.parametrize(("is_validated", "expected"), [(False, [4, 6]), (True, [])])
+async def test_only_a_round_that_scores_a_candidate_asks_for_the_release(
+    tmp_path: Path, is_validated: bool, expected: list[int]
+) -> None:
+    world, north = await started(tmp_path, every=3)
+    if is_validated:
+        judged_by(world, ScriptedEvaluator(*[0.9] * 6))
+    await world.ask(Command.ROUND_START, rounds=6)
+    plans = []
+    for _ in range(6):
+        plans.append(world.plan()[0])
+        await world.run_round(north)
+    assert [plan.model_version for plan in plans if plan.compare] == expected
+    await world.close()
+
+
+async def abort_round(fleet: Fleet) -> None:
+    plan, plan_hash, _ = fleet.world.plan()
+    await fleet.world.deliver("g0", Verb.PROPOSE, fleet.sites[0].propose(plan, plan_hash, []))
+    await fleet.world.pass_time(10_000)
+
+
+async def test_one_aborted_round_does_not_open_the_gate(fleet: Fleet) -> None:
+    await score(fleet, 0.9)
+    await abort_round(fleet)
+    await score(fleet, 0.8)
+    assert named(fleet.world) == [1]
+
+
+async def test_training_continues_with_a_warning_if_devices_cannot_score_the_release(fleet: Fleet) -> None:
+    await score(fleet, 0.9)
+    await abort_round(fleet)
+    await abort_round(fleet)
+    assert fleet.world.plan()[0].compare is None
+    await score(fleet, 0.9)
+    assert named(fleet.world) == [2]
+    assert "releases are not compared" in await fleet.warnings()
+    await score(fleet, 0.9)
+    assert (named(fleet.world), await fleet.warnings()) == ([3], "")
+
+
+@pytest.mark.parametrize(("scores", "released"), [((0.9, 0.9, 0.8), 3), ((0.9, 0.9, 0.6), 2), ((0.4, 0.4, 0.25), 2)])
+async def test_an_uncompared_candidate_is_released_unless_it_is_low_or_guesses(
+    fleet: Fleet, scores: tuple[float, ...], released: int
+) -> None:
+    fleet.sites[0].compares = False
+    await score(fleet, *scores)
+    assert named(fleet.world) == [released]
+    assert "releases are not compared" in await fleet.warnings()
+
+
+async def test_a_dp_round_asks_for_no_comparison_and_the_status_says_so(tmp_path: Path) -> None:
+    pytest.importorskip("dp_accounting")
+    world, north = await started(tmp_path, every=1)
+    await world.ask(Command.ROUND_START, rounds=3, privacy={"noise_multiplier": 20.0, "participations": 10})
+    await world.run_round(north)
+    await world.run_round(north)
+    assert (world.plan()[0].compare, named(world)) == (None, [2])
+    assert "With differential privacy" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
+
+
+async def test_a_comparison_with_a_replaced_release_decides_nothing(fleet: Fleet) -> None:
+    await score(fleet, 0.9, 0.8)
+    await fleet.world.ask(Command.RELEASE_PROMOTE, version=2)
+    await score(fleet, 0.9)
+    assert named(fleet.world) == [2]
+
+
+async def test_a_hold_that_ends_during_a_round_releases_nothing_uncompared(fleet: Fleet) -> None:
+    await fleet.world.ask(Command.RELEASE_HOLD)
+    await score(fleet, 0.9)
+    await fleet.world.ask(Command.RELEASE_HOLD, held=0)
+    await score(fleet, 0.8)
+    assert named(fleet.world) == [1]
+
+
+@pytest.mark.parametrize(("release_score", "released"), [(0.7, 2), (0.95, 1)])
+async def test_early_stopping_releases_the_best_version_only_if_it_passed_its_comparison(
+    tmp_path: Path, release_score: float, released: int
+) -> None:
+    fleet = Fleet(tmp_path, 1, every=100, minimum_sums=1, early_stopping=2)
+    await score(fleet, 0.7)
+    await fleet.rounds(1, comparison=Comparison(examples=10, candidate=0.9, release=release_score))
+    await score(fleet, 0.8, 0.8)
+    assert (fleet.world.state(), named(fleet.world)) == (State.FINISHED, [released])
+    await fleet.world.close()
+
+
+@pytest.mark.parametrize(("candidate_finds_class", "released"), [(True, 2), (False, 1)])
+async def test_a_counted_monitor_decides_instead_of_the_accuracy(
+    tmp_path: Path, candidate_finds_class: bool, released: int
+) -> None:
+    def counts(*, finds_class: bool) -> tuple[float, ...]:
+        matrix = np.zeros((5, 5))
+        matrix[:2, :2] = [[90, 9], [0, 1]] if finds_class else [[99, 0], [1, 0]]
+        return 100, 0, *matrix.ravel()
+
+    fleet = Fleet(tmp_path, 1, monitor=Metric.RECALL)
+    await fleet.rounds(
+        2,
+        counts=counts(finds_class=candidate_finds_class),
+        release_counts=counts(finds_class=not candidate_finds_class),
+    )
+    assert named(fleet.world) == [released]
+    await fleet.world.close()
 
 
 @pytest.mark.parametrize(
-    ("accuracy", "chance", "collapsed"), [(0.15, 0.01, False), (0.54, 0.5, False), (0.51, 0.5, True), (0.15, 0.1, True)]
+    ("accuracy", "chance", "guesses"), [(0.15, 0.01, False), (0.54, 0.5, False), (0.51, 0.5, True), (0.15, 0.1, True)]
 )
-@pytest.mark.parametrize("others", [(), (1.0, 0.14)], ids=["first release", "one false high score"])
-def test_a_low_accuracy_has_collapsed_only_if_it_is_that_of_guessing(
-    accuracy: float, chance: float, collapsed: bool, others: tuple[float, ...]
-) -> None:
-    earlier = [{"holdout_accuracy": each} for each in others]
-    assert bool(collapse({"holdout_accuracy": accuracy}, earlier, chance=chance, monitor=None)) == collapsed
-
-
-@pytest.mark.parametrize(("recall", "collapsed"), [(0.7, False), (0.6996, False), (0.699, True)])
-def test_the_monitored_score_has_collapsed_if_it_falls_by_more_than_20_points(recall: float, collapsed: bool) -> None:
-    good = {"holdout_accuracy": 0.8, "holdout_recall": 0.9}
-    found = collapse(good | {"holdout_recall": recall}, [good, good], chance=0.1, monitor=Metric.RECALL)
-    assert bool(found) == collapsed
-
-
-def test_guessing_is_judged_by_the_accuracy_whatever_is_monitored() -> None:
-    metrics: dict[str, Any] = {"accuracy": 0.1, "recall": 0.9, MONITOR: "recall"}
-    assert "guessing" in collapse(metrics, [], chance=0.1, monitor=Metric.RECALL)
-
-
-def test_a_version_without_scores_has_not_collapsed() -> None:
-    assert collapse({}, [{"holdout_accuracy": 0.9}] * 2, chance=0.1, monitor=None) == ""
+def test_a_low_accuracy_is_guessing_only_near_chance(accuracy: float, chance: float, guesses: bool) -> None:
+    assert is_guessing(accuracy, chance) == guesses

@@ -1,0 +1,232 @@
+"""Choose a round's release candidate, compare it with the active release, and release it if it passes the gate."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.release.gate import Decision, PairedScores, decide
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage, as_canary
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import validate
+from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
+from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery
+from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.metric import Metric, Score
+
+_log = logging.getLogger(__name__)
+
+_COMPARISON: Final = "comparison"
+"""The key of the devices' `PairedScores` in a round's report."""
+_MAX_FAILED_COMPARISONS: Final = 2
+"""One aborted round may have another cause. After two, a round tries without the comparison."""
+_REJECTIONS_TO_WARN: Final = 3
+
+
+@dataclass(kw_only=True, eq=False)
+class GateObserver(Observer):
+    """Makes the automatic releases."""
+
+    context: Context
+    machine: CoordinatorMachine
+    registry: ModelRegistry
+
+    def __post_init__(self) -> None:
+        self._config = self.context.config.release
+        self._decision: Decision | None = None
+        self._passed: Release | None = None
+        self._decided_against: tuple[Release, ...] = ()
+        # By file hash. Stored metrics may come from an earlier validation set, which changes only with a restart.
+        self._validated: dict[bytes, Mapping[str, float]] = {}
+
+    def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
+        """Ask the devices to score the active release too, if the plan's model may become a candidate."""
+        base = self.registry.versions.recent[0]
+        release = self._scorable_release(base, config)
+        if release is None:
+            return query
+        monitor = RunMetrics(config, self.registry.versions.card(base)).monitor
+        if trains:
+            may_be_last = bool(config.target or config.early_stopping) or self.machine.made + 1 == config.rounds
+            is_needed = self._is_due(base, is_last=may_be_last) and not self._is_validated(base, monitor)
+        else:
+            is_needed = self.machine.run.measurement is not None and self.machine.run.measurement.compares
+        if not is_needed:
+            return query
+        return replace(query, compare=ComparisonQuery(version=release.version, sha256=release.sha256, metric=monitor))
+
+    async def prepare(self, result: ClosedRound) -> None:
+        """Decide about the round's candidate. Threads evaluate the release and compress the candidate's file."""
+        self._decision = self._passed = None
+        log = self.registry.releases
+        versions = self.registry.versions
+        reports = result.reports
+        if reports is None or (candidate := self._candidate(result, reports)) is None:
+            return
+        if await asyncio.to_thread(versions.has_random_weights, candidate):
+            return
+        monitor = reports.metrics.monitor
+        scores = None
+        if log.active is not None and self._is_validated(candidate, monitor):
+            scores = await asyncio.to_thread(self._validation_scores, candidate, log.active.release, monitor)
+        elif release := self._scorable_release(candidate, result.config):
+            scores = self._held_out_scores(candidate, result)
+            asked = result.plan.compare
+            compared_with = scores.release_version if scores else asked and asked.version
+            if compared_with != release.version:
+                # The releases have changed since the plan, so a later round must compare.
+                return
+        # Without a comparison, only training may replace a release, and only by a later version of the same model.
+        if scores is None and not (result.made and log.continues_release(candidate)):
+            return
+        flaw = self.registry.guessing(candidate)
+        if not flaw and scores is None and result.is_low:
+            flaw = "it scores far worse than the versions before it"
+        self._decision = decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
+        self._decided_against = log.named
+        if not self._decision.rejection:
+            release = await asyncio.to_thread(versions.release_of, candidate)
+            self._passed = as_canary(release, self._config)
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Store the decision, and count the comparing rounds that got too few updates."""
+        log = self.registry.releases
+        decision = self._decision
+        self._decision = None
+        if result.plan.trains:
+            contributors = sum(len(exchange.contributors) for exchange in result.exchanges)
+            has_failed = result.plan.compare is not None and contributors < result.plan.quorum.minimum
+            log = replace(log, failed_comparisons=log.failed_comparisons + 1 if has_failed else 0)
+        # An operator may have changed the releases since `prepare`.
+        if decision is not None and log.named == self._decided_against and not log.held:
+            if self._passed is None:
+                _log.info("version %d is not released: %s", decision.version, decision.rejection)
+                log = log.reject(decision)
+            else:
+                log = log.add(self._passed, now=self.context.clock(), decision=decision)
+        if result.made is None:
+            self.registry.change_releases(log)
+        else:
+            self.registry.amend_releases(log)
+        scores = _scores_of_round(result)
+        return Findings() if scores is None else Findings(report={_COMPARISON: asdict(scores)})
+
+    def warnings(self) -> Iterator[str]:
+        """Warn if the gate keeps rejecting candidates, or if the latest one is unusable."""
+        log = self.registry.releases
+        if log.held or not log.rejected:
+            return
+        latest = log.rejected[-1]
+        if latest.is_unusable:
+            advice = "Check the round settings and the devices' data"
+            released = self.context.store.version(self.registry.released_version)
+            if released is not None and released.file is not None:
+                rollback = self.registry.command(f"model rollback {released.version}")
+                advice += f". To train from the release again, run `{rollback}` while no round is open"
+        elif len(log.rejected) >= _REJECTIONS_TO_WARN:
+            advice = f"To release it anyway, run `{self.registry.promote_command(latest.version)}`"
+        else:
+            return
+        yield (
+            f"releases are blocked: version {latest.version} was rejected, because {latest.rejection}. {advice}. "
+            "See docs/how-to/releases.md"
+        )
+
+    # --- The candidate ------------------------------------------------------------------------------------------------
+
+    def _candidate(self, result: ClosedRound, reports: Reports) -> VersionRecord | None:
+        """Return the version that the round has scored, if a release is due."""
+        config = result.config
+        monitor = reports.metrics.monitor
+        if result.made is None:
+            request = self.machine.run.measurement
+            is_watching = request is not None and request.watch and not self._is_validated(reports.base, monitor)
+            return reports.base if is_watching and self._is_due(reports.base, is_last=True) else None
+        latest = result.made.record
+        score = Score.of(latest.metrics | reports.measured, monitor)
+        is_last = self.machine.made + 1 == config.rounds or (score is not None and score.reaches(config.target))
+        # Devices score a version in the round that starts from it.
+        candidate = latest if self._is_validated(latest, monitor) else reports.base
+        best = self.machine.run.best.after(score, latest.version)
+        if best.is_final(config.early_stopping):
+            is_last = True
+            kept = self.context.store.version(best.version)
+            if kept is not None and kept.file is not None:
+                candidate = kept
+        return candidate if self._is_due(candidate, is_last=is_last) else None
+
+    def _is_due(self, candidate: VersionRecord, *, is_last: bool) -> bool:
+        log = self.registry.releases
+        if log.active is not None and log.active.release.sha256 == candidate.sha256:
+            return False
+        if is_last:
+            return log.is_due(candidate.version, 1)
+        # Rounds may be faster than a trial period. If each release ended the one before, none would become active.
+        return log.is_due(candidate.version, self._config.every) and log.last(ReleaseStage.CANARY) is None
+
+    # --- The scores ---------------------------------------------------------------------------------------------------
+
+    def _is_validated(self, version: VersionRecord, monitor: Metric) -> bool:
+        return self.registry.versions.evaluator is not None and monitor in version.metrics
+
+    def _validation_scores(self, candidate: VersionRecord, release: Release, monitor: Metric) -> PairedScores | None:
+        evaluator = self.registry.versions.evaluator
+        assert evaluator is not None
+        try:
+            released = self._validated.get(release.sha256) or validate(evaluator, *self.registry.unpack(release)).values
+        except (ConfigError, RemoteProtocolError, StorageError) as error:
+            _log.warning("release %d cannot be scored on the validation set: %s", release.version, error)
+            return None
+        self._validated = {release.sha256: released, candidate.sha256: candidate.metrics}
+        if monitor not in released:
+            return None
+        scores = PairedScores(
+            metric=monitor,
+            candidate=candidate.metrics[monitor],
+            release=released[monitor],
+            release_version=release.version,
+            held_out=False,
+        )
+        return scores if scores.is_finite else None
+
+    def _scorable_release(self, candidate: VersionRecord, config: RoundConfig) -> Release | None:
+        """Return the active release, if devices can be asked to compare this version with it."""
+        log = self.registry.releases
+        if log.active is None or config.privacy is not None or log.failed_comparisons >= _MAX_FAILED_COMPARISONS:
+            return None
+        release = log.active.release
+        is_same_model = release.card.digest == candidate.card_ref.digest
+        return release if is_same_model and release.sha256 != candidate.sha256 else None
+
+    def _held_out_scores(self, candidate: VersionRecord, result: ClosedRound) -> PairedScores | None:
+        if candidate.version == result.plan.model_version:
+            return _scores_of_round(result)
+        # Early stopping has chosen a version that an earlier round has compared.
+        for record in self.context.store.rounds(limit=result.record.number - candidate.round):
+            stored = record.report.get(_COMPARISON)
+            if record.version and record.base == candidate.version and stored:
+                return PairedScores(**stored | {"metric": Metric(stored["metric"])})
+        return None
+
+
+def _scores_of_round(result: ClosedRound) -> PairedScores | None:
+    query = result.plan.compare
+    if query is None or result.reports is None or (comparison := result.reports.comparison) is None:
+        return None
+    return PairedScores(
+        metric=query.metric,
+        candidate=comparison.candidate,
+        release=comparison.release,
+        release_version=query.version,
+        held_out=True,
+    )

@@ -1,0 +1,54 @@
+"""Recognize a ruined version by the length of its step, in a fleet without a validation set. Pure.
+
+A long step alone may be news, such as a new class. So a limit exists only after long steps have led to divergence, and
+an operator has resumed the run. A longer step is then discarded unpublished, which drives `members.search`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.members.search import RETRY_AFTER
+from fleetfed.cloud_coordinator.coordinator.training.divergence import SPAN
+
+_LONG_STEP_FACTOR: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunProgress:
+    """How far the current run has come.
+
+    Attributes:
+        first_round: Identifies the run.
+        versions: The number of versions that it has made.
+        is_searching: Whether rounds are searching for a device that ruins versions.
+    """
+
+    first_round: int
+    versions: int
+    is_searching: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepLimit:
+    """The longest root mean square of a step that is published, and where the run was paused; durable."""
+
+    rms: float
+    paused_at: RunProgress
+
+    @classmethod
+    def after_divergence(cls, steps: Sequence[float], run: RunProgress) -> StepLimit | None:
+        """Return a limit between the usual and the harmful ``steps`` (latest first), or None if none stands out."""
+        usual = min(steps[: 2 * SPAN], default=0.0)
+        harmful = max(steps[:SPAN], default=0.0)
+        if not 0 < _LONG_STEP_FACTOR * usual < harmful:
+            return None
+        return cls(rms=math.sqrt(usual * harmful), paused_at=run)
+
+    def applies_to(self, run: RunProgress) -> bool:
+        """Return whether the limit still holds. It ends with the run or the search, or if no search begins soon."""
+        is_recent = run.versions - self.paused_at.versions < RETRY_AFTER
+        return run.first_round == self.paused_at.first_round and (run.is_searching or is_recent)

@@ -1,0 +1,104 @@
+"""Score the active release on the same held-out examples as the plan's model.
+
+An update has both scores or neither. If a device could omit one, a coordinator could leave a single device in its sum.
+"""
+
+from __future__ import annotations
+
+import math
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.training.analytics import count_holdout
+from fleetfed.device.training.trainer import (
+    LACKS_EVALUATE,
+    Evaluated,
+    EvaluatingTrainer,
+    PredictingTrainer,
+    Trainer,
+    TrainingCancelledError,
+    TrainingDeclinedError,
+    TrainingTask,
+)
+from fleetfed.shared.aggregate.meta import Comparison
+from fleetfed.shared.model.counts import Counts
+from fleetfed.shared.model.measurement import measure
+from fleetfed.shared.wire.analytics import CountQuery
+from fleetfed.shared.wire.messages import DeclineReason
+from fleetfed.shared.wire.metric import Metric
+
+_MAX_EXAMPLES: Final = 1 << 30
+"""The summed accuracy of more examples does not fit into a meta word."""
+_MAX_SCORE: Final = 1e38
+
+
+def for_scoring(task: TrainingTask) -> TrainingTask:
+    """Return a task without a time limit. It has a copy of the generator, so that each version gets the same draws."""
+    return replace(task, rng=deepcopy(task.rng), until=math.inf, time_is_up=lambda _: False)
+
+
+def compare(
+    trainer: Trainer, task: TrainingTask, release: Path, metric: Metric, *, known: Evaluated | None
+) -> Comparison | None:
+    """Score the task's model, unless its scores are ``known``, and the release on the held-out examples.
+
+    Returns:
+        Both scores, or None if there are no such examples or the trainer cannot evaluate at all.
+
+    Raises:
+        TrainingDeclinedError: `CANNOT_ANSWER`: a score is missing or impossible, or the examples differ.
+        TrainingCancelledError: ``task.cancelled`` returned true.
+    """
+    release_task = replace(task, model=release)
+    new = known or _evaluate(trainer, task)
+    old = _evaluate(trainer, release_task)
+    if new.examples != old.examples or not 0 <= old.examples < _MAX_EXAMPLES:
+        raise cannot_compare(f"expected the same held-out examples, got {new.examples} and {old.examples}")
+    if not old.examples:
+        return None
+    if metric is Metric.LOSS:
+        scores = new.loss, old.loss
+    elif task.card.names_faults and isinstance(trainer, PredictingTrainer):
+        # If a fault is rare, always answering `normal` has a better plain accuracy than a model that finds it.
+        scores = _balanced_accuracy(trainer, task), _balanced_accuracy(trainer, release_task)
+    else:
+        scores = new.score, old.score
+    largest = _MAX_SCORE if metric.lower_is_better else 1.0
+    if not all(0 <= score <= largest for score in scores):
+        raise cannot_compare(f"expected the {metric} to be from 0 to {largest:g}, got {scores}")
+    return Comparison(examples=old.examples, candidate=scores[0], release=scores[1])
+
+
+def _evaluate(trainer: Trainer, task: TrainingTask) -> Evaluated:
+    if not isinstance(trainer, EvaluatingTrainer):
+        return Evaluated()
+    try:
+        scores = trainer.evaluate(for_scoring(task))
+        return Evaluated(float(scores.loss), float(scores.score), int(scores.examples))
+    except TrainingCancelledError:
+        raise
+    # The user's own trainer may raise anything, or return anything.
+    except Exception as error:
+        if str(error).endswith(LACKS_EVALUATE):
+            return Evaluated()
+        raise cannot_compare(f"evaluate() raised {type(error).__name__}: {error}") from error
+
+
+def _balanced_accuracy(trainer: Trainer, task: TrainingTask) -> float:
+    """Return the mean recall of the task's model over the classes in the held-out examples."""
+    query = CountQuery(classes=task.card.classes)
+    values = count_holdout(trainer, for_scoring(task), query)
+    if not values:
+        raise cannot_compare("predict_holdout() failed")
+    recalls = measure(Counts(query, np.array(values))).per_class[Metric.RECALL]
+    return float(np.mean([recall for recall in recalls if recall is not None]))
+
+
+def cannot_compare(problem: str) -> TrainingDeclinedError:
+    """Return the error for a failed comparison. Its reason does not count against the device's health."""
+    detail = f"cannot compare the model with the release: {problem}. Check the device's log and its trainer"
+    return TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, detail)
