@@ -67,7 +67,7 @@ def fleet(task: Task, **settings: Any) -> tuple[float, Run]:
         index = int(name[1:])
         return 0.0 if index < len(task.devices) and task.is_present(index, number) else None
 
-    file, card = build_from_tensors(task.first, name="control")
+    file, card = build_from_tensors(task.first, name="control", classes=task.classes)
     data = {f"d{index}": each for index, each in enumerate(task.devices + task.devices[:1] * task.absent)}
     run = simulate(
         Run(model=file, card=card),

@@ -37,6 +37,12 @@ class Task:
         """Whether the score is an accuracy in percent. Otherwise it is a mean squared error."""
         return self.test[1].dtype.kind == "i"
 
+    @property
+    def classes(self) -> int:
+        """The number of classes, or 0 for a regression."""
+        outputs = activations(self.first, self.test[0])[-1]
+        return int(outputs.shape[1]) if self.classifies else 0
+
     def score(self, weights: Weights) -> float:
         """Return the score of a model on the test examples."""
         output, y = activations(weights, self.test[0])[-1], self.test[1]

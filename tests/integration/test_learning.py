@@ -62,6 +62,16 @@ def test_first_round_of_fine_tuning_is_resolved() -> None:
     assert fleet(task)[0] == pytest.approx(exact, rel=0.02)
 
 
+def test_first_round_of_a_sketched_classifier_learns_as_much_as_fedavg() -> None:
+    exact, task = control(task_of("wide_lanes", 1))
+    assert fleet(task)[0] == pytest.approx(exact, abs=1)
+
+
+def test_first_round_of_a_sketched_regression_does_not_raise_the_error() -> None:
+    task = task_of("sketched", 1)
+    assert fleet(task)[0] < task.score(task.first)
+
+
 @pytest.mark.long
 def test_sketch_whose_noise_costs_progress_grows_and_says_so() -> None:
     exact, task = control(regression(default_rng(1), 64, 800, rounds=12))

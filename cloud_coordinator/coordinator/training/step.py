@@ -47,6 +47,7 @@ from fleetfed.shared.patch.delta import PatchResult, Weights, make_patch
 from fleetfed.shared.round_scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.metric import Metric
 
 
 class StepError(FleetFedError):
@@ -139,7 +140,7 @@ class ExactSums(SumReader):
 _EXACT: Final = ExactSums()
 _MARGIN: Final = 0.95
 _FIRST_UNDONE: Final = 0.25
-"""The fraction that a model's first step is damped for. Nothing is measured yet, and the first step is the largest."""
+"""The fraction that a model's first step is damped for, because nothing is measured yet. Classifiers undo far less."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -234,7 +235,9 @@ def take_step(
             if state.residual is not None:
                 undone = measure_undone(undone, vector, state.residual, slots, card)
             clips = replace(clips, undone=undone)
-            factor = damping(slots, card, undone if clips.measured else replace(undone, assumed=_FIRST_UNDONE))
+            if not clips.measured and card.metric is not Metric.ACCURACY:
+                undone = replace(undone, assumed=_FIRST_UNDONE)
+            factor = damping(slots, card, undone)
             vector = _scaled(vector, factor, card)
             damped = clips.measured and factor < 1
         name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
