@@ -42,8 +42,8 @@ class ErrorRates:
 
     @property
     def reference(self) -> float:
-        """The second-lowest usual rate, so that one lucky or false score does not count."""
-        return sorted(self.usual)[1] if len(self.usual) > 1 else 1.0
+        """The second-lowest usual rate, so that one lucky score does not count; or the only one."""
+        return max(sorted(self.usual)[:2], default=1.0)
 
     def after(self, rate: float, examples: int) -> ErrorRates:
         """Add the rate of one more version, on this many examples."""

@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
 
 _log = logging.getLogger(__name__)
 
@@ -57,8 +57,7 @@ class GateObserver(Observer):
             return query
         monitor = RunMetrics(config, self.registry.versions.card(base)).monitor
         if trains:
-            may_be_last = bool(config.target or config.early_stopping) or self.machine.made + 1 == config.rounds
-            is_needed = self._is_due(base, is_last=may_be_last) and not self._is_validated(base, monitor)
+            is_needed = self._is_due(base, is_last=self._may_be_last(config)) and not self._is_validated(base, monitor)
         else:
             is_needed = self.machine.run.measurement is not None and self.machine.run.measurement.compares
         if not is_needed:
@@ -89,14 +88,23 @@ class GateObserver(Observer):
         # Without a comparison, only training may replace a release, and only by a later version of the same model.
         if scores is None and not (result.made and log.continues_release(candidate)):
             return
-        flaw = self.registry.guessing(candidate)
-        if not flaw and scores is None and result.is_low:
-            flaw = "it scores far worse than the versions before it"
-        self._decision = decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
+        self._decision = self._decide(candidate, scores, result)
         self._decided_against = log.named
         if not self._decision.rejection:
             release = await asyncio.to_thread(versions.release_of, candidate)
             self._passed = as_canary(release, self._config)
+
+    def _decide(self, candidate: VersionRecord, scores: PairedScores | None, result: ClosedRound) -> Decision:
+        log = self.registry.releases
+        flaw = self.registry.guessing(candidate)
+        if not flaw and scores is None:
+            if result.is_low:
+                flaw = "it scores far worse than the versions before it"
+            elif result.config.privacy is None and any(earlier.scores for earlier in log.rejected):
+                # An outage must not overrule the gate. If comparisons stay impossible, those rejections leave the log.
+                rejection = "it was not compared, and the last comparison favored the release"
+                return Decision(version=candidate.version, rejection=rejection)
+        return decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
 
     def record(self, result: ClosedRound) -> Findings:
         """Store the decision, and count the comparing rounds that got too few updates."""
@@ -164,6 +172,12 @@ class GateObserver(Observer):
             if kept is not None and kept.file is not None:
                 candidate = kept
         return candidate if self._is_due(candidate, is_last=is_last) else None
+
+    def _may_be_last(self, config: RoundConfig) -> bool:
+        """Return whether the next round may score a run's last or best version. Only confirmed scores end it early."""
+        is_unconfirmed = any(version.metrics.get(UNCONFIRMED) for version in self.registry.versions.recent[:2])
+        may_end_early = bool(config.target or config.early_stopping) and not is_unconfirmed
+        return may_end_early or self.machine.made + 1 == config.rounds
 
     def _is_due(self, candidate: VersionRecord, *, is_last: bool) -> bool:
         log = self.registry.releases

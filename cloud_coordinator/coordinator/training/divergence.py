@@ -77,8 +77,8 @@ class Quality:
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
         confirmed: Whether enough masked sums report it that no single device can have made it up.
-        is_known_good: Whether the weights were trained elsewhere, or in an earlier run. Their score counts twice,
-            because the first round may ruin the model before a second version can reach that score.
+        is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
+            the first round may ruin the model before a second version can reach that score.
     """
 
     version: int
@@ -91,7 +91,7 @@ class Quality:
     chance: float
     guessing: float
     confirmed: bool = True
-    is_known_good: bool = False
+    is_pretrained: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -199,12 +199,26 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
         # A low version must become neither the baseline nor the version to restore.
         return DivergenceVerdict(replace(standing, low=standing.low + 1))
     score = VersionScore(version=quality.version, accuracy=accuracy, error=quality.error or 0.0)
-    scores = (score, score) if quality.is_known_good else (score,)
+    scores = (score, score) if quality.is_pretrained else (score,)
     recent = (*standing.recent, *scores)[-SPAN:]
     held = min(each.accuracy for each in recent)
     # While there are few versions, their level is only what they have in common so far.
     level = max(held, standing.level) if len(standing.recent) >= SPAN else held
     return DivergenceVerdict(replace(standing, recent=recent, level=level, low=0))
+
+
+def on_harder_data(standing: Standing, earlier_score: float, quality: Quality) -> Standing:
+    """Lower the standing by what a version has lost since it was last scored, which only the data can explain."""
+    points = 0.0 if quality.accuracy is None else max(0.0, earlier_score - quality.accuracy)
+    factor = min(max(1.0, (quality.error or 0.0) / earlier_score), _EXPLODES)
+    recent = tuple(
+        replace(score, accuracy=max(0.0, score.accuracy - points), error=factor * score.error)
+        for score in standing.recent
+    )
+    # A loss may grow with the square of the error.
+    explained_loss = min(factor**2 * standing.largest_loss, quality.loss or 0.0)
+    largest_loss = max(standing.largest_loss, explained_loss)
+    return replace(standing, recent=recent, level=max(0.0, standing.level - points), largest_loss=largest_loss)
 
 
 def loss_explosion(standing: Standing, quality: Quality) -> str:

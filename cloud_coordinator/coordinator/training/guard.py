@@ -7,8 +7,8 @@ latest one. Numbers from too few masked sums (`votes`) count too, because a liar
 
 A version that one sum has ruined (`ruin`, `step_limit`) is discarded. Rounds continue, and search for the device.
 
-New data can look like divergence. So the guard starts over if a good version scores worse when it is scored again: at
-the start of the next run, or after it was restored.
+New data can look like divergence. So the guard expects less if a version scores worse when it is scored again: at the
+start of the next run, or after it was restored.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     is_guessing,
     judge,
     loss_explosion,
+    on_harder_data,
 )
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.cloud_coordinator.coordinator.training.step_limit import RunProgress, StepLimit
@@ -47,7 +48,7 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import DeclineReason, Proposal
-from fleetfed.shared.wire.metric import Metric, Score, worse_by
+from fleetfed.shared.wire.metric import Metric, Score
 
 _log = logging.getLogger(__name__)
 
@@ -197,11 +198,13 @@ class DivergenceGuard:
         if state.step_limit is not None and not state.step_limit.applies_to(run):
             state = replace(state, step_limit=None)
         standing = state.standing
-        if self._has_new_data(state, quality, used, run):
-            _log.info("round %d: a good version scores worse than before, so the data has changed", number)
-            standing = replace(standing, recent=(), level=0.0, low=0)
-            quality = replace(quality, is_known_good=True)
+        earlier_score = base.metrics.get(self._versions.card(base).metric.of_holdout)
+        if state.stops and self._has_new_data(state, quality, used):
+            _log.warning("round %d: the restored version scores as badly, so the data has changed", number)
+            standing = Standing()
             state = replace(state, step_limit=None)
+        elif not run.versions and quality.version == base.version and earlier_score:
+            standing = on_harder_data(standing, earlier_score, quality)
         verdict = judge(standing, quality)
         is_low = verdict.is_low
         score = _course_score(made.record, quality, config.monitor)
@@ -234,6 +237,7 @@ class DivergenceGuard:
             restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
             return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)
         if state.step_limit is not None and made.record.metrics["step"] > state.step_limit.rms:
+            state = replace(state, step_limit=replace(state.step_limit, ends_at=0))
             return self._judge_long_step(state, config, used=used, round=number)
         if score is not None:
             state = replace(state, course=state.course.after(score.value))
@@ -292,7 +296,7 @@ class DivergenceGuard:
     def _load(self) -> GuardState:
         return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
 
-    def _has_new_data(self, state: GuardState, quality: Quality, used: Settings, run: RunProgress) -> bool:
+    def _has_new_data(self, state: GuardState, quality: Quality, used: Settings) -> bool:
         """Return whether weights that are known to be good now score worse, which only the data can explain."""
         base = self._versions.recent[0]
         standing = state.standing
@@ -301,8 +305,6 @@ class DivergenceGuard:
         other_settings = is_training_loss and (not state.good or changed(state.good, used))
         if quality.version != base.version or other_settings or not math.isfinite(quality.loss or 0.0):
             return False
-        if not state.stops:
-            return not run.versions and _scored_better_before(base, standing, quality, self._versions.card(base))
         good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.good)
         is_restored = any(each and each.sha256 == base.sha256 for each in good)
         return is_restored and judge(standing, quality).is_low
@@ -325,7 +327,7 @@ class DivergenceGuard:
                 chance=chance_of(card),
                 guessing=guessing,
                 confirmed=Report.HOLDOUT not in meta.unconfirmed,
-                is_known_good=is_pretrained,
+                is_pretrained=is_pretrained,
             )
         if meta.training_loss is None:
             return None
@@ -337,7 +339,7 @@ class DivergenceGuard:
             examples=meta.examples,
             chance=0.0,
             guessing=guessing,
-            is_known_good=is_pretrained,
+            is_pretrained=is_pretrained,
         )
 
     def _validated(self, record: VersionRecord) -> Quality | None:
@@ -456,17 +458,6 @@ def _held_out_accuracy(meta: MetaSum) -> tuple[float | None, int]:
         return None, 0
     # So many examples have a sampling error as large as the noise may be.
     return counted.values.get(Metric.ACCURACY), round((0.5 / _MAX_ACCURACY_NOISE) ** 2)
-
-
-def _scored_better_before(base: VersionRecord, standing: Standing, quality: Quality, card: ModelCard) -> bool:
-    """Return whether an evaluation round gave this version a score that was not low, and better than the new one."""
-    earlier = base.metrics.get(card.metric.of_holdout)
-    current = quality.error if card.metric.lower_is_better else quality.accuracy
-    if earlier is None or current is None:
-        return False
-    accuracy = None if card.metric.lower_is_better else earlier
-    earlier_quality = replace(quality, accuracy=accuracy, error=_error(card, earlier), loss=None)
-    return worse_by(earlier, current, card.metric) > 0 and not judge(standing, earlier_quality).is_low
 
 
 def _course_score(record: VersionRecord, quality: Quality, monitor: Metric | None) -> Score | None:

@@ -34,10 +34,17 @@ class RunProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepLimit:
-    """The longest root mean square of a step that is published, and where the run was paused; durable."""
+    """A limit on the steps of one run; durable.
+
+    Attributes:
+        rms: The largest root mean square of a step that is published.
+        first_round: Identifies the run.
+        ends_at: The run's number of versions from which the limit holds only during a search.
+    """
 
     rms: float
-    paused_at: RunProgress
+    first_round: int
+    ends_at: int
 
     @classmethod
     def after_divergence(cls, steps: Sequence[float], run: RunProgress) -> StepLimit | None:
@@ -46,9 +53,8 @@ class StepLimit:
         harmful = max(steps[:SPAN], default=0.0)
         if not 0 < _LONG_STEP_FACTOR * usual < harmful:
             return None
-        return cls(rms=math.sqrt(usual * harmful), paused_at=run)
+        return cls(rms=math.sqrt(usual * harmful), first_round=run.first_round, ends_at=run.versions + RETRY_AFTER)
 
     def applies_to(self, run: RunProgress) -> bool:
         """Return whether the limit still holds. It ends with the run or the search, or if no search begins soon."""
-        is_recent = run.versions - self.paused_at.versions < RETRY_AFTER
-        return run.first_round == self.paused_at.first_round and (run.is_searching or is_recent)
+        return run.first_round == self.first_round and (run.is_searching or run.versions < self.ends_at)

@@ -267,6 +267,31 @@ async def test_one_aborted_round_does_not_open_the_gate(fleet: Fleet) -> None:
     assert named(fleet.world) == [1]
 
 
+async def test_an_outage_does_not_overrule_a_rejection(fleet: Fleet) -> None:
+    await score(fleet, 0.9, 0.8)
+    await abort_round(fleet)
+    await abort_round(fleet)
+    await score(fleet, 0.8)
+    assert named(fleet.world) == [1]
+
+
+@pytest.mark.long
+async def test_releases_resume_uncompared_ten_candidates_after_the_last_comparison(fleet: Fleet) -> None:
+    await score(fleet, 0.9, 0.88)
+    fleet.sites[0].compares = False
+    await score(fleet, *[0.9] * 10)
+    assert "it was not compared" in await fleet.warnings()
+    await score(fleet, 0.9)
+    assert named(fleet.world) == [13]
+
+
+async def test_a_target_that_cannot_end_the_run_causes_no_comparison(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1, every=5, target=0.99)
+    await score(fleet, 0.9)
+    assert fleet.world.plan()[0].compare is None
+    await fleet.world.close()
+
+
 async def test_training_continues_with_a_warning_if_devices_cannot_score_the_release(fleet: Fleet) -> None:
     await score(fleet, 0.9)
     await abort_round(fleet)

@@ -82,6 +82,16 @@ async def test_a_harder_season_lowers_the_expected_accuracy(tmp_path: Path) -> N
     await fleet.world.close()
 
 
+@pytest.mark.long
+async def test_noise_between_runs_hides_no_decay_from_the_guard(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1, every=5, rounds=1, repeat=WEEK / 1000)
+    for accuracy in (0.9, 0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3):
+        await report(fleet, accuracy, accuracy - 0.08)
+        await wait(fleet, WEEK)
+    assert fleet.world.state() is State.PAUSED
+    await fleet.world.close()
+
+
 @pytest.mark.parametrize(("errors", "release"), [((2, 3.5, 3.5, 3.5), 4), ((2, 2, 2, 3.5), 7)], ids=["first", "last"])
 @pytest.mark.long
 async def test_damage_from_one_round_stays_unreleased_in_the_next_run(

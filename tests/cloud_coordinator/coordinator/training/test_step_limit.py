@@ -96,4 +96,4 @@ def test_limit_needs_a_recent_step_that_stands_out(steps: list[float], rms: floa
 @pytest.mark.parametrize("is_searching", [False, True])
 def test_limit_ends_with_the_search(is_searching: bool) -> None:
     later = replace(PAUSED_AT, versions=40, is_searching=is_searching)
-    assert StepLimit(rms=1, paused_at=PAUSED_AT).applies_to(later) == is_searching
+    assert StepLimit(rms=1, first_round=1, ends_at=0).applies_to(later) == is_searching
