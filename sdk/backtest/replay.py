@@ -211,7 +211,7 @@ class _Fleet:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
             # Windows with far values show up as alarms anyway, and later readings are the better test of the model.
-            warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat")
+            warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat|the last version is worse")
             self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)
         self.warnings += (str(each.message) for each in caught)
         self.taught |= taught

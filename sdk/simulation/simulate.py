@@ -32,6 +32,7 @@ from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.scaffold import check_scaffold
 from fleetfed.sdk.settings import LearningRate, as_toml, rounds_table
 from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
+from fleetfed.sdk.simulation.degradation import degradation_warnings
 from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
@@ -300,6 +301,10 @@ def simulate(
             kept.store(run, finished=not run.history[-1]["reason"])
     for warning in run.warnings:
         if warning in BASELINE_WARNINGS.values():
+            warnings.warn(warning, stacklevel=2)
+    # Exact held-out scores would escape a DP run's accounting.
+    if validation is not None or (configured.rounds.privacy is None and all(map(_is_at_hand, sources))):
+        for warning in degradation_warnings(experiment, run):
             warnings.warn(warning, stacklevel=2)
     return run
 

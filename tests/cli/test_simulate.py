@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.deployed import imported, perceptron
-from fleetfed_testing.simulated_digits import X, Y
+from fleetfed_testing.simulated_digits import X, Y, run
 
 from fleetfed.cli import app
 from fleetfed.sdk.models import as_run
@@ -20,6 +20,14 @@ def test_simulate_command_saves_the_model_whose_hash_it_reports(
     out = tmp_path / "out.tflite"
     assert app.run(["simulate", "digits", "digits", "--rounds=1", "--set=max_steps=1", f"--out={out}", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["sha256"] == as_run(out).sha256
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:round ")
+def test_simulate_command_warns_if_it_makes_a_trained_file_worse(tmp_path: Path) -> None:
+    model = run(3, optimizer="adam", learning_rate=0.01, epochs=3).save(tmp_path / "trained.tflite")
+    with pytest.warns(UserWarning, match="worse than the initial model: accuracy went from"):
+        assert app.run(["simulate", str(model), "digits", "--rounds=1", "--set=learning_rate=3"]) == 0
 
 
 def test_the_command_names_devices_after_their_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -38,12 +38,13 @@ def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, cap
     assert ", loss " in repr(run)
 
 
-def test_held_out_pictures_are_scored_without_running_the_base_again() -> None:
+def test_rounds_score_held_out_pictures_without_running_the_base_again() -> None:
     # Building the model runs the base too, unless an earlier test has cached it.
     model("ssd")
     with mock.patch.object(Model, "features", autospec=True, side_effect=Model.features) as base:
         first, _, last = simulated().history
-    assert sum(len(call.args[1]) for call in base.call_args_list) == 80
+    # The final comparison with the initial model runs the base once more on the 14 held-out pictures.
+    assert sum(len(call.args[1]) for call in base.call_args_list) == 80 + 14
     assert all(last[f"holdout_{name}"] > first[f"holdout_{name}"] for name in ("ap50", "precision", "recall"))
 
 
