@@ -1,109 +1,139 @@
-"""What applications gain from releases: how good their model is, and how bad it ever is.
+"""Do applications keep a good model when training goes wrong, and get a new one when the data change?
 
-A fleet of real processes trains the digits model on uneven data, with a third of the devices in each round. The
-coordinator judges versions by one half of the validation examples; here, each version is measured on the other half.
-The table has the mean and the worst accuracy over all versions after the first ten, for applications that use the
-latest version, and for those that use releases.
+A real coordinator runs with default settings: one site, secure aggregation and no validation set. Devices use the
+model's training graph and their own check of each release. A fleet trains, an event begins, and the fleet trains again.
+The operator resumes after each pause, and never promotes a version.
 
-    python -m bench.learning.releases --rounds 100
+The first three columns are scores on examples that no device has trained on, as means over the seeds:
+
+- applications: the models that the devices serve at the end.
+- everything: the latest version, as if every version were released. The guard still rolls back.
+- keep: the models that the devices served before the event.
+
+Heartbeats are scored by F1, digits by accuracy, and rare faults by mean recall, all in percent. Seasons are scored
+after each run of a year, by the percentage of the first release's error that is saved. A rare fault is in 0.5 % of
+the windows. Its *weighted* rows set ``class_weight = "balanced"``, which trades accuracy for recall.
+
+A run is *bad* if applications end over five points below the better of the other two columns. It is *blocked* if it
+ends with a warning that releases are blocked. DIRECTORY has ``beats.npz``, ``mnist.npz``, ``skab.npz`` and ``air.npz``.
+
+    TMPDIR=/dev/shm python -m bench.learning.releases DIRECTORY
+    python -m bench.learning.releases DIRECTORY --rows 'digits/*' '*/sign-flip' --seeds 1 2 --verbose
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import sys
+import logging
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Final
 
 import numpy as np
 
-from bench.support.local_run import LocalRun, run
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, candidate
-from fleetfed.cloud_coordinator.coordinator.settings.database_url import sqlite_url
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
-from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.policy import Policy
-from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import Score
+from bench.support.release_devices import Versions
+from bench.support.release_events import Event, Phase, Scenario, digits, heartbeats
+from bench.support.release_fleet import Fleet
+from bench.support.release_sensors import rare_offset, rare_valve_fault, seasons
 
-_WARM_UP: Final = 10
-
-
-def measure(state: Path, test: Path, directory: Path) -> tuple[list[VersionRecord], list[float]]:
-    """Return all versions, the oldest first, and the accuracy of each on the test examples."""
-    blobs = BlobStore(state / "blobs")
-    store = CoordinatorStore(sqlite_url(state / "coordinator.db"), blobs)
-    versions, accuracies = store.versions(limit=100_000)[::-1], []
-    with np.load(test) as data:
-        x, y = data["x"].astype(np.float32), data["y"].astype(np.int32)
-    for version in versions:
-        assert version.file is not None
-        path = directory / "version.tflite"
-        path.write_bytes(blobs.get(version.file))
-        with Model(path, ModelCard.decode(blobs.get(version.card))) as model:
-            accuracies.append(model.evaluate(x, y).score_sum / len(y))
-    store.close()
-    return versions, accuracies
+BAD_LOSS_POINTS: Final = 5
+_MAIN_EVENTS: Final = (Event.NONE, Event.SIGN_FLIP)
+ROWS: Final[dict[str, Callable[[Path, int], Scenario]]] = {
+    "air/rare-fault": partial(rare_offset, degrees=20, teachers=3, weighted=False),
+    "air-weighted/rare-fault": partial(rare_offset, degrees=10, teachers=9, weighted=True),
+    "pumps-weighted/rare-fault": partial(rare_valve_fault, teachers=6, weighted=True),
+    **{f"beats/{event}": partial(heartbeats, event=event) for event in Event},
+    **{f"digits/{event}": partial(digits, event=event) for event in Event},
+    "beats-50-devices/sign-flip": partial(heartbeats, event=Event.SIGN_FLIP, devices=50),
+    "digits-50-devices/sign-flip": partial(digits, event=Event.SIGN_FLIP, devices=50),
+    **{f"digits-2-classes/{event}": partial(digits, event=event, two_classes=True) for event in _MAIN_EVENTS},
+    **{f"digits-5-held-out/{event}": partial(digits, event=event, held_out=5) for event in _MAIN_EVENTS},
+    "detector/seasons": partial(seasons, model="detector"),
+    "forecaster/seasons": partial(seasons, model="forecaster"),
+}
 
 
-def used(versions: Sequence[VersionRecord], policy: ReleaseConfig) -> list[int]:
-    """Return the version that applications use after each version, as an index."""
-    log, found = ReleaseLog(), []
-    for index, made in enumerate(versions):
-        chosen = made if not index else candidate(log, policy, base=versions[index - 1], made=made, last=False)
-        if chosen is not None:
-            ref = chosen.card_ref
-            release = Release(version=chosen.version, sha256=chosen.sha256, card=ref, file=ref, decided=0)
-            log = log.add(release, Score.of(chosen.metrics), now=index)
-        found.append(log.named[0].version - versions[0].version)
-    return found
+@dataclass(frozen=True)
+class Outcome:
+    """The columns of one run."""
+
+    applications: float
+    everything: float
+    keep: float
+    pauses: int
+    is_blocked: bool
+
+    @property
+    def is_bad(self) -> bool:
+        return self.applications < max(self.everything, self.keep) - BAD_LOSS_POINTS
 
 
-def main() -> int:
+def mean_score(versions: Versions, numbers: Sequence[int], phase: Phase) -> float:
+    """Return the mean score of the versions. A device without a release counts with the untrained model."""
+    scores = {number: phase.score(versions.load(number or 1)) for number in set(numbers)}
+    return fmean(scores[number] for number in numbers)
+
+
+async def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
+    first, *later = scenario.phases
+    scores = []
+    async with aclosing(Fleet(scenario.start, len(first.data), seed, directory)) as fleet:
+        await fleet.run(first.data, first.settings)
+        old_versions = fleet.served_versions
+        for phase in later:
+            await fleet.run(phase.data, phase.settings)
+            columns = (fleet.served_versions, [fleet.latest_version], old_versions)
+            scores.append([mean_score(fleet.versions, numbers, phase) for numbers in columns])
+        is_blocked = any("releases are blocked" in warning for warning in await fleet.warnings())
+    means = np.mean(scores, axis=0)
+    if scenario.start.card.metric.lower_is_better:
+        means = 100 * (1 - means / means[-1])
+    applications, everything, keep = means
+    return Outcome(applications, everything, keep, fleet.pauses, is_blocked)
+
+
+def show(name: str, outcomes: Sequence[Outcome]) -> None:
+    print(
+        f"{name:<28}",
+        f"{fmean(outcome.applications for outcome in outcomes):>12.1f}",
+        f"{fmean(outcome.everything for outcome in outcomes):>10.1f}",
+        f"{fmean(outcome.keep for outcome in outcomes):>6.1f}",
+        f"{len(outcomes):>5}",
+        f"{sum(outcome.is_bad for outcome in outcomes):>4}",
+        f"{sum(outcome.pauses for outcome in outcomes):>7}",
+        f"{sum(outcome.is_blocked for outcome in outcomes):>8}",
+        flush=True,
+    )
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=100)
-    parser.add_argument("--devices", type=int, default=15)
-    parser.add_argument("--alpha", type=float, default=0.1, help="smaller is more uneven")
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--rows", nargs="+", default=["*"], help=f"patterns that select from: {', '.join(ROWS)}")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--verbose", action="store_true", help="also print each run")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="fleetfed-releases-") as temporary:
-        place = Path(temporary)
-        training = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003}
-        wanted = LocalRun(
-            devices=options.devices,
-            policy=Policy(minimum_cohort=3),
-            rounds={
-                "rounds": options.rounds,
-                "fraction": 0.33,
-                "training": training,
-                "stop_at_divergence": False,
-            },
-            partition="dirichlet",
-            alpha=options.alpha,
-            tables={"storage": {"keep_versions": options.rounds + 10}},
-            test=place / "test.npz",
-        )
-        asyncio.run(run(wanted, place / "fleet"))
-        versions, accuracies = measure(place / "fleet" / "coordinator" / "state", place / "test.npz", place)
-    measured = np.array(accuracies)
-    print(f"{'applications use':<44} {'mean':>6} {'worst':>6} {'releases':>8}")
-    everything = list(range(len(versions)))
-    for name, chosen in (
-        ("the latest version", everything),
-        ("releases", used(versions, ReleaseConfig())),
-        ("releases, one in ten versions at most", used(versions, ReleaseConfig(every=10))),
-        ("releases, as soon as one is good enough", used(versions, ReleaseConfig(every=1))),
-    ):
-        seen = measured[chosen[_WARM_UP:]]
-        print(f"{name:<44} {seen.mean():>6.1%} {seen.min():>6.1%} {len(set(chosen)):>8}")
-    return 0
+    names = [name for name in ROWS if any(fnmatch(name, pattern) for pattern in options.rows)]
+    if not names:
+        parser.error("--rows matches no row. See --help for their names")
+    logging.disable()
+    print(f"{'':<28} applications everything   keep  runs  bad  pauses  blocked")
+    for name in names:
+        outcomes = []
+        for seed in options.seeds:
+            with tempfile.TemporaryDirectory(prefix="fleetfed-releases-") as directory:
+                outcomes.append(asyncio.run(play(ROWS[name](options.directory, seed), seed, Path(directory))))
+            if options.verbose:
+                show(f"  seed {seed}", outcomes[-1:])
+        show(name, outcomes)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -50,6 +50,10 @@ class Heartbeats:
             devices.append((self._x[beats], self._y[beats]))
         return devices
 
+    def test_examples(self) -> Examples:
+        """Return the beats of the patients that no device has."""
+        return self._test_x, self._is_ventricular.astype(np.int32)
+
     def model_f1(self, run: Run) -> float:
         """Return the F1 of a model, in percent."""
         return self._f1(np.asarray(run.predict(self._test_x)).argmax(axis=1) == 1)
@@ -63,7 +67,7 @@ class Heartbeats:
         return float(200 * hits / (alarms.sum() + self._is_ventricular.sum()))
 
 
-def untrained_model(seed: int) -> Run:
+def untrained_model(seed: int, *, features: int = FEATURES, classes: int = 2) -> Run:
     """Return a perceptron with one hidden layer. Building it needs no TensorFlow."""
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
@@ -71,14 +75,14 @@ def untrained_model(seed: int) -> Run:
         return [matmul(hidden, variables.read("output/kernel")) + variables.read("output/bias")]
 
     shapes: dict[str, tuple[int, ...]] = {
-        "hidden/kernel": (FEATURES, HIDDEN_UNITS),
+        "hidden/kernel": (features, HIDDEN_UNITS),
         "hidden/bias": (HIDDEN_UNITS,),
-        "output/kernel": (HIDDEN_UNITS, 2),
-        "output/bias": (2,),
+        "output/kernel": (HIDDEN_UNITS, classes),
+        "output/bias": (classes,),
     }
     program = Program(
-        inputs=(Input(shape=(FEATURES,)),),
-        outputs=(Output(shape=(2,), classes=2, probabilities=True),),
+        inputs=(Input(shape=(features,)),),
+        outputs=(Output(shape=(classes,), classes=classes, probabilities=True),),
         weights={name: Weight(np.zeros(shape, np.float32)) for name, shape in shapes.items()},
         forward=forward,
     )

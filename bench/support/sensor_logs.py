@@ -51,7 +51,7 @@ class Logs:
     learn: float = 0
 
 
-def _describe(directory: Path, head: str, ranges: dict[str, tuple[int, int]], more: str = "") -> Path:
+def describe(directory: Path, head: str, ranges: dict[str, tuple[int, int]], more: str = "") -> Path:
     channels = (f"channels.{name} = {{ range = {list(each)}{more} }}" for name, each in ranges.items())
     (directory / "model.toml").write_text("\n".join([head, *channels]))
     return directory / "model.toml"
@@ -85,7 +85,7 @@ def skab(source: Path, directory: Path, *, every: int = 1, as_recorded: bool = T
             _write_wide(directory / f"run-{number}.csv", times, dict(zip(PUMP, values.T, strict=True)), is_fault > 0)
         )
         lengths.append(times[400] - times[0])
-    return Logs(files, _describe(directory, 'model = "detector"\nperiod = 1', PUMP), float(np.median(lengths)))
+    return Logs(files, describe(directory, 'model = "detector"\nperiod = 1', PUMP), float(np.median(lengths)))
 
 
 def solar(source: Path, directory: Path, *, has_faults: bool) -> Logs:
@@ -106,7 +106,7 @@ def solar(source: Path, directory: Path, *, has_faults: bool) -> Logs:
         else:
             columns["tank_high"][rows] = 5 + rng.normal(0, 0.1, rows.sum())
     file = _write_wide(directory / "solar.csv", times, columns, is_fault)
-    return Logs([file], _describe(directory, 'model = "detector"\nperiod = 60', SOLAR))
+    return Logs([file], describe(directory, 'model = "detector"\nperiod = 60', SOLAR))
 
 
 def rooms(source: Path, directory: Path, *, cold: tuple[int, ...] = (), days: int = 0, horizon: int = 0) -> Logs:
@@ -132,7 +132,7 @@ def rooms(source: Path, directory: Path, *, cold: tuple[int, ...] = (), days: in
         files.append(directory / f"{name}.csv")
         files[-1].write_text("entity,state,time,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
     head = f'model = "forecaster"\nhorizon = {horizon}' if horizon else 'model = "detector"'
-    return Logs(files, _describe(directory, f"{head}\nperiod = 600", ROOM, f", max_gap = {3 * HOUR}"), 14 * DAY)
+    return Logs(files, describe(directory, f"{head}\nperiod = 600", ROOM, f", max_gap = {3 * HOUR}"), 14 * DAY)
 
 
 def hourly(source: Path, directory: Path, *, name: str, horizon: int, new: int = 0) -> Logs:
@@ -150,7 +150,7 @@ def hourly(source: Path, directory: Path, *, name: str, horizon: int, new: int =
         times = data["start"] + HOUR * rows
         files.append(_write_wide(directory / f"{name}-{number}.csv", times, columns, np.full(len(rows), "")))
     head = f'model = "forecaster"\nperiod = {HOUR}\nhorizon = {horizon}'
-    return Logs(files, _describe(directory, head, ranges), 28 * DAY)
+    return Logs(files, describe(directory, head, ranges), 28 * DAY)
 
 
 def valves(
@@ -174,7 +174,7 @@ def valves(
         files.append(_write_wide(directory / f"pump-{number}.csv", _SPLIT - split + np.arange(end), columns, labels))
         splits.append(split)
     head = 'model = "classifier"\nperiod = 1\nclasses = ["normal", "valve"]'
-    return Logs(files, _describe(directory, head, PUMP), float(max(splits)))
+    return Logs(files, describe(directory, head, PUMP), float(max(splits)))
 
 
 def wearers(source: Path, directory: Path) -> Logs:
@@ -199,7 +199,7 @@ def wearers(source: Path, directory: Path) -> Logs:
             columns = dict(zip("xyz", values.T, strict=True))
             files.append(_write_wide(directory / f"wearer-{wearer}.csv", times, columns, labels))
     head = f'model = "classifier"\nperiod = {1 / 32}\nclasses = {data["activities"].tolist()}'
-    return Logs(files, _describe(directory, head, dict.fromkeys("xyz", (-2, 2))), max(splits) / 32)
+    return Logs(files, describe(directory, head, dict.fromkeys("xyz", (-2, 2))), max(splits) / 32)
 
 
 def stations_for_a_year(source: Path, directory: Path, *, channel: str, offset: float, days: int) -> Logs:
@@ -222,4 +222,4 @@ def stations_for_a_year(source: Path, directory: Path, *, channel: str, offset: 
         times = data["start"] + HOUR * np.arange(len(values))
         files.append(_write_wide(directory / f"station-{number}.csv", times, columns, labels))
     head = f'model = "classifier"\nperiod = {HOUR}\nclasses = ["normal", "offset"]'
-    return Logs(files, _describe(directory, head, ranges), 28 * DAY)
+    return Logs(files, describe(directory, head, ranges), 28 * DAY)

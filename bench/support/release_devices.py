@@ -1,0 +1,153 @@
+"""Devices without a process or a connection. They train, quantize and check releases with the product's code."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fleetfed import Run
+from fleetfed.device.config import ReleaseConfig
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.serving.release import is_far_worse
+from fleetfed.device.training.data import TrainingData
+from fleetfed.device.training.optimizer import rule_of
+from fleetfed.device.training.tflite import MAX_EXAMPLES
+from fleetfed.device.training.trainer import Evaluated, Floats, Scores, Trained
+from fleetfed.device.training.weighting import weigh
+from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
+from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.meta import Comparison, Contribution
+from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.round_scheme import derive_scheme
+from fleetfed.shared.wire.messages import Plan, Release
+from fleetfed.shared.wire.metric import worse_by
+
+
+@dataclass(frozen=True)
+class DeviceData:
+    """A device's examples, its ``[data]`` table, and whether it sends the opposite of what it learns."""
+
+    examples: object
+    config: DataConfig
+    flips_signs: bool = False
+
+
+class Versions:
+    """The weights of each version, and one interpreter that the devices share."""
+
+    def __init__(self, start: Run) -> None:
+        self.card = start.card
+        self.weights: dict[int, Floats] = {}
+        self._model = Model(start.model, start.card)
+
+    def load(self, version: int) -> Model:
+        """Return the interpreter with the weights of a version."""
+        self._model.set_weights(self.weights[version])
+        return self._model
+
+
+class Device:
+    """One device. It keeps its examples as the model takes them, which is faster than the device's trainer.
+
+    Attributes:
+        served: The version that its applications use, or 0 before the first release.
+    """
+
+    def __init__(self, versions: Versions) -> None:
+        self._versions = versions
+        self._card = versions.card
+        self._checked: Release | None = None
+        self._served_score = 0.0
+        self.served = 0
+
+    def use(self, data: DeviceData) -> None:
+        """Replace the device's data."""
+        training, holdout = TrainingData(data.config, arrays=data.examples).read(self._card)
+        self._training_set = training
+        self._training = training.batch(np.arange(len(training)))
+        self._holdout = holdout.batch(np.arange(len(holdout)))
+        self._baseline = baseline_error(self._card, holdout, training=training) if has_baseline(self._card) else None
+        self._flips_signs = data.flips_signs
+
+    def answer(self, signed: SignedPlan, ring: Ring, rng: np.random.Generator) -> Words | None:
+        """Return the words of an update before masking, or None if the device declines the round."""
+        plan = signed.plan
+        reports = self._report(plan)
+        if not plan.trains:
+            return ring.layout.pack(np.empty(0, np.int8), ring.meta.encode(reports))
+        trained = self._train(plan, reports, rng)
+        if not (np.isfinite(trained.training_loss) and np.isfinite(trained.delta).all() and trained.delta.any()):
+            return None
+        scheme = derive_scheme(plan, tuple(tensor.size for tensor in self._card.tensors))
+        update = signed.mode.privacy.quantize(weigh(trained, plan, plan.train.training, self._card), scheme, rng=rng)
+        # The attacker uses its whole range. Its reports stay honest.
+        values = -np.sign(update.values) * update.limit if self._flips_signs else update.values
+        return ring.layout.pack(values, update.meta)
+
+    def check(self, release: Release) -> None:
+        """Serve a new release, unless it is far worse on this device's held-out examples."""
+        if release == self._checked:
+            return
+        self._checked = release
+        scores = self._scores(release.version)
+        if not self.served or release.rolls_back(self.served) or not self._holds_back(scores):
+            self.served = release.version
+            self._served_score = float(scores.mean())
+
+    def _report(self, plan: Plan) -> Contribution:
+        """Score the plan's model, and also the release if the plan asks for it."""
+        candidate = self._evaluate(plan.model_version)
+        comparison = None
+        if plan.compare is not None:
+            release = self._evaluate(plan.compare.version)
+            comparison = Comparison(examples=candidate.examples, candidate=candidate.score, release=release.score)
+        return Contribution(
+            holdout_examples=candidate.examples,
+            holdout_score=candidate.score,
+            holdout_loss=candidate.loss,
+            holdout_baseline=self._baseline if plan.analytics and plan.analytics.baseline else None,
+            comparison=comparison,
+        )
+
+    def _evaluate(self, version: int) -> Evaluated:
+        x, y = self._holdout
+        total = self._versions.load(version).evaluate(x, y, chunk=len(x))
+        return Evaluated(loss=max(total.loss_sum, 0) / len(x), score=total.score_sum / len(x), examples=len(x))
+
+    def _train(self, plan: Plan, reports: Contribution, rng: np.random.Generator) -> Trained:
+        """Train for one epoch, which is the default."""
+        x, y = self._training
+        model = self._versions.load(plan.model_version)
+        training = plan.train.training
+        weights = weighted(self._card, y, None, class_weights(training.class_weight, self._card, self._training_set))
+        loss = model.train_epoch(x, y, optimizer=rule_of(training, noise=0), order=rng.permutation(len(x)), w=weights)
+        return Trained(
+            delta=model.get_weights() - self._versions.weights[plan.model_version],
+            examples=len(x),
+            seen=len(x),
+            steps=model.steps,
+            training_loss=max(loss, 0),
+            holdout_examples=reports.holdout_examples,
+            before_score=reports.holdout_score,
+            before_loss=reports.holdout_loss,
+            holdout_baseline=reports.holdout_baseline,
+            comparison=reports.comparison,
+        )
+
+    def _holds_back(self, scores: Scores) -> bool:
+        tolerance = ReleaseConfig().tolerance
+        if worse_by(self._served_score, float(scores.mean()), self._card.metric) <= tolerance:
+            return False
+        return is_far_worse(self._scores(self.served), scores, self._card.metric, tolerance=tolerance)
+
+    def _scores(self, version: int) -> Scores:
+        """Score each of the examples on which a device checks a release."""
+        x, y = self._holdout
+        rows = np.linspace(0, len(x) - 1, min(len(x), MAX_EXAMPLES)).astype(np.intp)
+        outputs = self._versions.load(version).infer(x[rows], chunk=len(rows))
+        return score_examples(self._card, outputs, x[rows], y[rows])
