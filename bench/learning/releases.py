@@ -1,7 +1,7 @@
 """Do applications keep a good model when training goes wrong, and get a new one when the data change?
 
-A real coordinator runs with default settings: one site, secure aggregation and no validation set. Devices use the
-model's training graph and their own check of each release. A fleet trains, an event begins, and the fleet trains again.
+A real coordinator runs with default settings: one site, secure aggregation and no validation set. Devices train
+with the model's own graph, and check each release. A fleet trains, an event begins, and the fleet trains again.
 The operator resumes after each pause, and never promotes a version.
 
 The first three columns are scores on examples that no device has trained on, as means over the seeds:
@@ -117,7 +117,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--rows", nargs="+", default=["*"], help=f"patterns that select from: {', '.join(ROWS)}")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
     parser.add_argument("--verbose", action="store_true", help="also print each run")
     options = parser.parse_args()
     names = [name for name in ROWS if any(fnmatch(name, pattern) for pattern in options.rows)]
