@@ -104,8 +104,11 @@ class Device:
         candidate = self._evaluate(plan.model_version)
         comparison = None
         if plan.compare is not None:
-            release = self._evaluate(plan.compare.version)
-            comparison = Comparison(examples=candidate.examples, candidate=candidate.score, release=release.score)
+            comparison = Comparison(
+                examples=candidate.examples,
+                candidate=self._compared_score(plan.model_version),
+                release=self._compared_score(plan.compare.version),
+            )
         return Contribution(
             holdout_examples=candidate.examples,
             holdout_score=candidate.score,
@@ -113,6 +116,14 @@ class Device:
             holdout_baseline=self._baseline if plan.analytics and plan.analytics.baseline else None,
             comparison=comparison,
         )
+
+    def _compared_score(self, version: int) -> float:
+        """Return the held-out score. As on a real device, that of a fault classifier is its balanced accuracy."""
+        if not self._card.names_faults:
+            return self._evaluate(version).score
+        x, y = self._holdout
+        answers = self._versions.load(version).infer(x).argmax(axis=-1)
+        return float(np.mean([np.mean(answers[y == label] == label) for label in np.unique(y)]))
 
     def _evaluate(self, version: int) -> Evaluated:
         x, y = self._holdout
