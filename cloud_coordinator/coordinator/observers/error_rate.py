@@ -56,7 +56,7 @@ class ErrorRates:
 
 @dataclass(kw_only=True, eq=False)
 class ErrorRateObserver(Observer):
-    """Warns until the error rate has recovered, or the next run starts."""
+    """Warns until the next run starts. A falling rate is no all-clear, because a model also learns wrong labels."""
 
     context: Context
     machine: CoordinatorMachine
@@ -73,7 +73,9 @@ class ErrorRateObserver(Observer):
             return Findings()
         rates = self._rates
         run = self.machine.run.first_round
-        was_reported = rates.doubled >= _DOUBLED_VERSIONS_TO_WARN and rates.run != run
+        was_reported = rates.doubled >= _DOUBLED_VERSIONS_TO_WARN
+        if was_reported and rates.run == run:
+            return Findings()
         if was_reported or rates.since != result.plan.train.since:
             rates = ErrorRates(since=result.plan.train.since)
         self._rates = replace(rates.after(1 - meta.holdout_score, meta.holdout_examples), run=run)
@@ -85,8 +87,8 @@ class ErrorRateObserver(Observer):
         rates = self._rates
         if rates.doubled >= _DOUBLED_VERSIONS_TO_WARN and rates.run == self.machine.run.first_round:
             yield (
-                f"the held-out error rate rose from {rates.reference:.1%} to {rates.latest:.1%}, and has not "
-                "recovered. Possible causes are wrong labels or a faulty sensor at a device, a hostile device, a high "
+                f"the held-out error rate rose from {rates.reference:.1%} to {rates.latest:.1%} during this "
+                "run. Possible causes are wrong labels or a faulty sensor at a device, a hostile device, a high "
                 "learning rate, or new data. Only a [validation] set keeps wrong labels out of releases, and a few "
                 "hundred examples are enough. See docs/runbooks/poisoning.md"
             )

@@ -31,7 +31,7 @@ def test_only_a_lasting_rise_beyond_chance_counts(history: list[float], examples
 
 @pytest.mark.long
 async def test_fourth_doubled_rate_warns_without_a_pause_until_the_next_run(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path, 1, rounds=6)
+    fleet = Fleet(tmp_path, 1, rounds=7)
 
     async def report(versions: int, accuracy: float) -> str:
         await fleet.rounds(versions, holdout_examples=160, holdout_score=accuracy, comparison=tie(accuracy))
@@ -40,6 +40,7 @@ async def test_fourth_doubled_rate_warns_without_a_pause_until_the_next_run(tmp_
     await report(2, 0.97)
     assert await report(3, 0.88) == ""
     assert "error rate rose from 3.0% to 12.0%" in await report(1, 0.88)
+    await report(1, 0.95)
     await fleet.world.restart()
     await fleet.world.join(*fleet.sites)
     assert fleet.world.state() is State.FINISHED
