@@ -110,7 +110,9 @@ def _show(result: ReleaseList, as_json: bool) -> None:
     if as_json:
         output.print_json(result)
         return
-    rejected = [(row.version, "rejected", "-", *_scores(row.comparison), "-", "-", "") for row in result.rejected]
+    rejected = [
+        (row.version, "rejected", "-", *_scores(row.comparison), "-", "-", "failed the gate") for row in result.rejected
+    ]
     released = [
         (
             row.version,

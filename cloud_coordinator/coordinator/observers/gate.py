@@ -102,7 +102,7 @@ class GateObserver(Observer):
                 flaw = "it scores far worse than the versions before it"
             elif result.config.privacy is None and any(earlier.scores for earlier in log.rejected):
                 # An outage must not overrule the gate. If comparisons stay impossible, those rejections leave the log.
-                rejection = "it was not compared, and the last comparison favored the release"
+                rejection = "it was not compared, and the last comparison favored the release (this block expires)"
                 return Decision(version=candidate.version, rejection=rejection)
         return decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
 
@@ -135,16 +135,13 @@ class GateObserver(Observer):
         if log.held or not log.rejected:
             return
         latest = log.rejected[-1]
-        if latest.is_unusable:
-            advice = "Check the round settings and the devices' data"
-            released = self.context.store.version(self.registry.released_version)
-            if released is not None and released.file is not None:
-                rollback = self.registry.command(f"model rollback {released.version}")
-                advice += f". To train from the release again, run `{rollback}` while no round is open"
-        elif len(log.rejected) >= _REJECTIONS_TO_WARN:
-            advice = f"To release it anyway, run `{self.registry.promote_command(latest.version)}`"
-        else:
+        if not latest.is_unusable and len(log.rejected) < _REJECTIONS_TO_WARN:
             return
+        advice = "Check the round settings and the devices' data"
+        if released := self.registry.released_version:
+            advice += f". To train from the release again, run `{self.registry.command(f'model rollback {released}')}`"
+        if not latest.is_unusable:
+            advice += f". If the score misleads, run `{self.registry.promote_command(latest.version)}`"
         yield (
             f"releases are blocked: version {latest.version} was rejected, because {latest.rejection}. {advice}. "
             "See docs/how-to/releases.md"

@@ -168,7 +168,8 @@ class TrainingRounds(PurposeHandler):
         return bool(result.config.repeat) or self.latest.card.series is not None
 
     def _forget_old_files(self) -> None:
-        self.context.store.forget_files(keep=self.context.config.storage.keep_versions)
+        released = [release.version for release in self.latest.registry.releases.needed]
+        self.context.store.forget_files(keep=self.context.config.storage.keep_versions, released=released)
         self.latest.registry.collect_blobs()
 
     def aborted(self, result: ClosedRound) -> Sequence[events.Event]:

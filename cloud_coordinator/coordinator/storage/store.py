@@ -499,14 +499,15 @@ class CoordinatorStore:
         """Replace the metrics of a version."""
         self._write(statements.UPDATE_VERSION, [{"key": version, "metrics": metrics}])
 
-    def forget_files(self, *, keep: int) -> None:
-        """Mark the files and states of all but the latest ``keep`` versions as no longer kept."""
+    def forget_files(self, *, keep: int, released: Sequence[int] = ()) -> None:
+        """Mark the files and states of all but the latest ``keep`` and the ``released`` versions as no longer kept."""
         t = tables.versions
         latest = t.alias()
         oldest = (
             sa.select(latest.c.version).order_by(latest.c.version.desc()).offset(keep - 1).limit(1).scalar_subquery()
         )
-        self._write(sa.update(t).where(t.c.version < oldest, t.c.file.is_not(None)).values(file=None, state=None))
+        is_old = sa.and_(t.c.version < oldest, t.c.version.not_in(released))
+        self._write(sa.update(t).where(is_old, t.c.file.is_not(None)).values(file=None, state=None))
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 

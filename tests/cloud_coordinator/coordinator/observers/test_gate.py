@@ -8,8 +8,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import with_output, write_model
 
+from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.training.divergence import is_guessing
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.meta import Comparison
@@ -21,7 +24,7 @@ from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.release.test_log import devices
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
 
 
@@ -251,6 +254,18 @@ async def test_only_a_round_that_scores_a_candidate_asks_for_the_release(
         plans.append(world.plan()[0])
         await world.run_round(north)
     assert [plan.model_version for plan in plans if plan.compare] == expected
+    await world.close()
+
+
+@pytest.mark.long
+async def test_training_can_return_to_a_release_that_is_older_than_the_kept_versions(tmp_path: Path) -> None:
+    world = World(tmp_path, autostart=False, storage=StorageConfig(keep_versions=2))
+    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    north.answers = {"comparison": Comparison(examples=10, candidate=0.4, release=0.5)}
+    await world.join(north)
+    await rounds(world, north, 9)
+    assert "no longer kept" in (await world.ask(Command.MODEL_ROLLBACK, version=2)).detail
+    assert (await world.ask(Command.MODEL_ROLLBACK, version=1)).error == ""
     await world.close()
 
 
