@@ -121,6 +121,8 @@ class Train(ModelWork):
     def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
         """Return the result, or raise as `Trainer.train`."""
         task = self.task(self.training, signals)
+        if self.plan.analytics is None:
+            return trainer.train(task)
         with self.same_examples(trainer):
             trained = trainer.train(task)
             before = Evaluated(trained.before_loss or 0.0, trained.before_score, trained.holdout_examples)

@@ -31,6 +31,7 @@ SERVER = "fleetfed_testing.trainers:HeavyBall"
 
 @pytest.mark.slow
 @pytest.mark.smoke
+@pytest.mark.filterwarnings("ignore:the last version is worse")
 async def test_real_fleet_and_simulation_produce_identical_models(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

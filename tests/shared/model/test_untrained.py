@@ -100,7 +100,9 @@ async def test_a_version_that_still_guesses_is_not_the_first_release(world: Worl
     north.correct = 2
     await rounds(world, north, 3)
     assert named(world) == []
-    assert "blocked: version 3 has an accuracy" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    assert "version 3 was rejected, because its accuracy" in str(
+        (await world.ask(Command.ROUND_STATUS)).result["warnings"]
+    )
 
 
 @pytest.mark.parametrize(("accuracy", "released"), [(0.21, []), (0.6, [2])])

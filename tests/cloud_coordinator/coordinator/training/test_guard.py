@@ -52,7 +52,9 @@ def settings(**changes: object) -> RoundConfig:
 
 def judged_by(world: World, evaluator: ScriptedEvaluator) -> ScriptedEvaluator:
     world.coordinator.versions.evaluator = evaluator  # type: ignore[assignment]
-    evaluator.released = lambda: world.coordinator.registry.releases.named[-1].sha256
+    evaluator.released = lambda: (
+        active.release.sha256 if (active := world.coordinator.registry.releases.active) else b""
+    )
     return evaluator
 
 

@@ -20,7 +20,14 @@ from fleetfed.sdk.client.dashboard.page import saved_copy
 from fleetfed.sdk.client.dashboard.server import Dashboard
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.local import layout
-from fleetfed.shared.control.replies import MetricReport, ReleaseList, ReleaseRow, RoundRow, VersionRow
+from fleetfed.shared.control.replies import (
+    MetricReport,
+    RejectedCandidate,
+    ReleaseList,
+    ReleaseRow,
+    RoundRow,
+    VersionRow,
+)
 from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.measurement import measure
 from fleetfed.shared.wire.analytics import CountQuery
@@ -110,7 +117,6 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await expect(versions.first.locator(".tag").first).to_have_text("training")
     await expect(versions.nth(1).locator(".tag").first).to_have_text("released")
     releases = page.locator("#releases")
-    await expect(releases).to_contain_text("and release 1 scored")
     await releases.get_by_role("button", name="Roll back the release").click()
     await releases.get_by_role("button", name="Roll back to release 1?").click()
     await expect(releases).to_contain_text("Version 1 is released")
@@ -222,8 +228,10 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     )
     scores = {3: {}, 2: {"holdout_accuracy": 0.09}, 1: {"holdout_accuracy": 0.96}}
     versions = tuple(reply(VersionRow, version=number, metrics=each) for number, each in scores.items())
-    active = reply(ReleaseRow, version=1, state="active", score=None, comparison=None, held_back={})
-    releases = ReleaseList(releases=(active,), held=False)
+    comparison = {"metric": "accuracy", "candidate": 0.96, "release": 0.9, "release_version": 0, "held_out": True}
+    active = reply(ReleaseRow, version=1, state="active", score=None, comparison=comparison, held_back={})
+    rejected = RejectedCandidate(version=2, comparison=None, reason="it guesses")
+    releases = ReleaseList(releases=(active,), rejected=(rejected,), held=False)
     copy = tmp_path / "copy.html"
     copy.write_text(
         saved_copy(View(fleet="demo", operator="alice", rounds=rounds, versions=versions, releases=releases), now=1)
@@ -232,6 +240,9 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     await page.goto(copy.as_uri())
     tile = await page.locator("#figures .card").first.locator("dd").all_inner_texts()
     assert tile == ["96.0 %", "of the release, version 1; version 2 has 9.0 %"]
+    decisions = await page.locator("#releases").inner_text()
+    assert "Its accuracy was 0.96, and release 0 scored 0.9" in decisions
+    assert "Version 2 was rejected, because it guesses." in decisions
     assert len((await page.locator("#plot polyline.loss").get_attribute("points") or "").split()) == 2
     assert await page.locator("#plot .new-run").count() == 1
     await page.locator("#plot > div").press("ArrowLeft")
