@@ -41,7 +41,7 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
         return total
     held = [each for each in votes if each.holdout_examples]
     profiles = [each.profile for each in votes if each.profile is not None]
-    counts = zip(Report, map(len, (held, profiles)), strict=True)
+    counts = (Report.HOLDOUT, len(held)), (Report.PROFILE, len(profiles))
     return replace(
         _holdout(total, held) if held else total,
         training_loss=trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
