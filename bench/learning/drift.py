@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, profile_analytics
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.models import zoo
-from fleetfed.shared.aggregate.profile import decode_analytics, encode_analytics
+from fleetfed.shared.aggregate.profile import decode_profile, encode_profile
 from fleetfed.shared.data.dataset import Dataset
 
 CARD: Final = zoo.load("digits").card
@@ -48,7 +48,7 @@ def answer(shares: Any, rng: np.random.Generator, *, change: str = "", first: bo
     chosen = rng.choice(len(Y), EXAMPLES, p=shares[Y] / shares[Y].sum())
     x = X[chosen].reshape(-1, 8, 8, 1) / (32 if change == "inputs half as bright" else 16)
     source: Any = Examples(Dataset(x + 1e6 * (first and change == "one broken sensor"), Y[chosen]))
-    return encode_analytics(ANALYTICS, None, profile_data(source, CARD, ANALYTICS))
+    return encode_profile(ANALYTICS, profile_data(source, CARD, ANALYTICS))
 
 
 def alarms(before: Sequence[list[int]], after: Sequence[list[int]], *, heard: int, population: int, seed: int) -> bool:
@@ -57,7 +57,7 @@ def alarms(before: Sequence[list[int]], after: Sequence[list[int]], *, heard: in
     for number in range(2, 27):
         trains = number <= 6
         words = rng.choice(before if trains else after, heard, replace=False).sum(axis=0).tolist()
-        _, summed = decode_analytics(ANALYTICS, words, count=heard, metric=CARD.metric)
+        summed = decode_profile(ANALYTICS, words, count=heard)
         assert summed is not None
         profile = DataProfile.of(summed, version=number * trains, population=population)
         log = log.observe(profile, CARD, DriftConfig(), active=6 if number >= 6 else 1, kept=())
