@@ -276,8 +276,8 @@ class DeviceStore:
         held = self._record.models
         release = self._record.release
         active = self._record.active
-        unread = [] if older else [each for each in held[1:] if each not in (release, active)]
-        intact = tuple(each for each in held if each in unread or self._is_intact(each))
+        unread = [] if older else [model for model in held[1:] if model not in (release, active)]
+        intact = tuple(model for model in held if model in unread or self._is_intact(model))
         if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None

@@ -20,10 +20,10 @@ from typing import Final
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 
-_UNIT: Final = 1 << 20
-_BASE: Final = 1 << 46
+_FIXED_POINT_SCALE: Final = 1 << 20
+_WORD_LIMIT: Final = 1 << 46
 """One contribution's word is below this, like every meta word."""
-_ZERO: Final = _BASE // 2
+_SIGN_OFFSET: Final = _WORD_LIMIT // 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,8 +57,8 @@ def encode_profile(analytics: AnalyticsQuery, profile: Sequence[float]) -> list[
         return [0] * profile_words(analytics)
     words = [1]
     for feature in profile:
-        value = min(max(round(feature * _UNIT), -_ZERO), _ZERO - 1)
-        words += (value + _ZERO, *divmod(value * value, _BASE))
+        value = min(max(round(feature * _FIXED_POINT_SCALE), -_SIGN_OFFSET), _SIGN_OFFSET - 1)
+        words += (value + _SIGN_OFFSET, *divmod(value * value, _WORD_LIMIT))
     return words
 
 
@@ -72,18 +72,20 @@ def decode_profile(analytics: AnalyticsQuery, words: Sequence[int], *, count: in
         return None
     classes = analytics.classes
     devices = words[0]
-    _require(devices <= count and max(words) <= devices * (_BASE - 1), "the data profile has a value that is too large")
+    _require(
+        devices <= count and max(words) <= devices * (_WORD_LIMIT - 1), "the data profile has a value that is too large"
+    )
     if not devices:
         return None
-    sums = [word - devices * _ZERO for word in words[1::3]]
-    squares = [high * _BASE + low for high, low in zip(words[2::3], words[3::3], strict=True)]
+    sums = [word - devices * _SIGN_OFFSET for word in words[1::3]]
+    squares = [high * _WORD_LIMIT + low for high, low in zip(words[2::3], words[3::3], strict=True)]
     # This stays in integers: floats would lose a small variance next to a large mean.
     spreads = [devices * square - total * total for total, square in zip(sums, squares, strict=True)]
     _require(min(spreads) >= 0 and (devices > 1 or not any(spreads)), "the data profile has an impossible variance")
     # Each share may have been rounded up.
-    shares_fit = min(sums[:classes], default=0) >= 0 and sum(sums[:classes]) <= devices * (_UNIT + classes)
+    shares_fit = min(sums[:classes], default=0) >= 0 and sum(sums[:classes]) <= devices * (_FIXED_POINT_SCALE + classes)
     _require(shares_fit, "the class fractions do not form a histogram")
-    scale = devices * _UNIT
+    scale = devices * _FIXED_POINT_SCALE
     return ProfileSum(
         devices=devices,
         means=tuple(total / scale for total in sums),

@@ -56,23 +56,23 @@ class ReleaseCommands:
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue or not compared, and about scores that cannot end a run."""
         run = self.machine.run.config
-        found = self._other_model() or [self._not_compared(), self._overdue()]
+        warnings = self._other_model() or [self._not_compared(), self._overdue()]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
         if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MAX_NOISE:
-            found.append(
+            warnings.append(
                 "held-out scores have too much DP noise to decide the target or early stopping. Use more "
                 "devices in each round or a larger epsilon, or configure a [validation] set"
             )
         elif is_unconfirmed and (run.target or run.early_stopping):
-            found.append(CANNOT_END)
+            warnings.append(CANNOT_END)
         elif last is not None and MONITOR in last.report and score is None:
-            found.append(
+            warnings.append(
                 f"round {last.number} did not measure {last.report[MONITOR]}, so no score decides releases, the target "
                 "or early stopping. Configure a [validation] set, or see docs/how-to/metrics.md"
             )
-        return [each for each in found if each]
+        return [warning for warning in warnings if warning]
 
     def _promotable(self) -> int:
         """Return the version to suggest for a release: the latest, if possible with a score; 0 if it is unusable."""
@@ -125,13 +125,13 @@ class ReleaseCommands:
         rolled_back = {each.release.version for each in log.records if each.stage is ReleaseStage.WITHDRAWN}
         if (version := self._promotable()) and version not in rolled_back:
             warning += f". To release it now, run `{self.registry.promote_command(version)}`"
-        found = [warning]
+        warnings = [warning]
         for release in log.named:
             try:
                 self.versions.check_card(release.card, f"version {release.version}")
             except ConfigError as error:
-                found.append(f"devices that join now cannot get the release: {error}")
-        return found
+                warnings.append(f"devices that join now cannot get the release: {error}")
+        return warnings
 
     async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
         """Release a version to some or all devices. Without a version, release the canary release to all."""

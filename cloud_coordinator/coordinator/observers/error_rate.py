@@ -42,7 +42,7 @@ class ErrorRates:
 
     @property
     def reference(self) -> float:
-        """The second-lowest usual rate, so that one lucky score does not count; or the only one."""
+        """The higher of the two lowest usual rates, so that one lucky score does not count."""
         return max(sorted(self.usual)[:2], default=1.0)
 
     def after(self, rate: float, examples: int) -> ErrorRates:
@@ -56,7 +56,7 @@ class ErrorRates:
 
 @dataclass(kw_only=True, eq=False)
 class ErrorRateObserver(Observer):
-    """Warns until the next run starts. A falling rate is no all-clear, because a model also learns wrong labels."""
+    """Warns until the next run starts. The rate also falls while a model learns wrong labels."""
 
     context: Context
     machine: CoordinatorMachine

@@ -44,10 +44,10 @@ class GateObserver(Observer):
     def __post_init__(self) -> None:
         self._config = self.context.config.release
         self._decision: Decision | None = None
-        self._passed: Release | None = None
-        self._decided_against: tuple[Release, ...] = ()
+        self._new_release: Release | None = None
+        self._releases_at_decision: tuple[Release, ...] = ()
         # By file hash. Stored metrics may come from an earlier validation set, which changes only with a restart.
-        self._validated: dict[bytes, Mapping[str, float]] = {}
+        self._metrics_of: dict[bytes, Mapping[str, float]] = {}
 
     def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
         """Ask the devices to score the active release too, if the plan's model may become a candidate."""
@@ -66,7 +66,7 @@ class GateObserver(Observer):
 
     async def prepare(self, result: ClosedRound) -> None:
         """Decide about the round's candidate. Threads evaluate the release and compress the candidate's file."""
-        self._decision = self._passed = None
+        self._decision = self._new_release = None
         log = self.registry.releases
         versions = self.registry.versions
         reports = result.reports
@@ -89,10 +89,10 @@ class GateObserver(Observer):
         if scores is None and not (result.made and log.continues_release(candidate)):
             return
         self._decision = self._decide(candidate, scores, result)
-        self._decided_against = log.named
+        self._releases_at_decision = log.named
         if not self._decision.rejection:
             release = await asyncio.to_thread(versions.release_of, candidate)
-            self._passed = as_canary(release, self._config)
+            self._new_release = as_canary(release, self._config)
 
     def _decide(self, candidate: VersionRecord, scores: PairedScores | None, result: ClosedRound) -> Decision:
         log = self.registry.releases
@@ -101,7 +101,7 @@ class GateObserver(Observer):
             if result.is_low:
                 flaw = "it scores far worse than the versions before it"
             elif result.config.privacy is None and any(earlier.scores for earlier in log.rejected):
-                # An outage must not overrule the gate. If comparisons stay impossible, those rejections leave the log.
+                # An outage must not overrule the gate. The block ends when the last compared candidate leaves the log.
                 rejection = "it was not compared, and the last comparison favored the release (this block expires)"
                 return Decision(version=candidate.version, rejection=rejection)
         return decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
@@ -116,12 +116,12 @@ class GateObserver(Observer):
             has_failed = result.plan.compare is not None and contributors < result.plan.quorum.minimum
             log = replace(log, failed_comparisons=log.failed_comparisons + 1 if has_failed else 0)
         # An operator may have changed the releases since `prepare`.
-        if decision is not None and log.named == self._decided_against and not log.held:
-            if self._passed is None:
+        if decision is not None and log.named == self._releases_at_decision and not log.held:
+            if self._new_release is None:
                 _log.info("version %d is not released: %s", decision.version, decision.rejection)
                 log = log.reject(decision)
             else:
-                log = log.add(self._passed, now=self.context.clock(), decision=decision)
+                log = log.add(self._new_release, now=self.context.clock(), decision=decision)
         if result.made is None:
             self.registry.change_releases(log)
         else:
@@ -139,9 +139,10 @@ class GateObserver(Observer):
             return
         advice = "Check the round settings and the devices' data"
         if released := self.registry.released_version:
-            advice += f". To train from the release again, run `{self.registry.command(f'model rollback {released}')}`"
+            rollback = self.registry.command(f"model rollback {released}")
+            advice += f". To train from the release again, run `{rollback}` while no round is open"
         if not latest.is_unusable:
-            advice += f". If the score misleads, run `{self.registry.promote_command(latest.version)}`"
+            advice += f". To release the version anyway, run `{self.registry.promote_command(latest.version)}`"
         yield (
             f"releases are blocked: version {latest.version} was rejected, because {latest.rejection}. {advice}. "
             "See docs/how-to/releases.md"
@@ -194,11 +195,13 @@ class GateObserver(Observer):
         evaluator = self.registry.versions.evaluator
         assert evaluator is not None
         try:
-            released = self._validated.get(release.sha256) or validate(evaluator, *self.registry.unpack(release)).values
+            released = (
+                self._metrics_of.get(release.sha256) or validate(evaluator, *self.registry.unpack(release)).values
+            )
         except (ConfigError, RemoteProtocolError, StorageError) as error:
             _log.warning("release %d cannot be scored on the validation set: %s", release.version, error)
             return None
-        self._validated = {release.sha256: released, candidate.sha256: candidate.metrics}
+        self._metrics_of = {release.sha256: released, candidate.sha256: candidate.metrics}
         if monitor not in released:
             return None
         scores = PairedScores(

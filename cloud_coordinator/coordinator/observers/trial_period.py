@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Obse
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.shared.system.on_demand import Workload
 
-_GATHER: Final = 30_000
+_DEVICE_LIST_WAIT_MS: Final = 30_000
 """Milliseconds after a start in which the gateways' device lists arrive."""
 
 
@@ -65,7 +65,7 @@ class TrialPeriodObserver(Observer):
         # After a start, and while no gateway is connected or asleep, nobody has reported yet.
         if at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
             return None
-        return max(at, self._started + _GATHER)
+        return max(at, self._started + _DEVICE_LIST_WAIT_MS)
 
     def timer(self, now: int) -> Sequence[events.Event]:
         """Promote the latest release or roll it back, depending on how many devices hold it back."""

@@ -286,8 +286,8 @@ class DivergenceGuard:
         if not config.stop_at_divergence or 2 * diverged <= answers:
             return None
         state = self._load()
-        known = any(each.version == self._versions.recent[0].version for each in state.standing.recent)
-        restored = None if known else self._restore_first(self._restorable(state.standing), now)
+        is_scored = any(score.version == self._versions.recent[0].version for score in state.standing.recent)
+        restored = None if is_scored else self._restore_first(self._restorable(state.standing), now)
         what = f"training diverged on {diverged} of the {answers} devices that answered"
         return self._divergence_judgment(state, what, restored, config, values=self._harmful(config), round=0)
 
@@ -305,8 +305,8 @@ class DivergenceGuard:
         other_settings = is_training_loss and (not state.good or changed(state.good, used))
         if quality.version != base.version or other_settings or not math.isfinite(quality.loss or 0.0):
             return False
-        good = (self._store.version(each.version) for each in standing.recent if each.accuracy >= standing.good)
-        is_restored = any(each and each.sha256 == base.sha256 for each in good)
+        good = (self._store.version(score.version) for score in standing.recent if score.accuracy >= standing.good)
+        is_restored = any(record and record.sha256 == base.sha256 for record in good)
         return is_restored and judge(standing, quality).is_low
 
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
@@ -456,7 +456,7 @@ def _held_out_accuracy(meta: MetaSum) -> tuple[float | None, int]:
     counted = measure(meta.counts)
     if counted.noise > _MAX_ACCURACY_NOISE:
         return None, 0
-    # So many examples have a sampling error as large as the noise may be.
+    # DP hides the number of examples. This number has a sampling error equal to the largest accepted noise.
     return counted.values.get(Metric.ACCURACY), round((0.5 / _MAX_ACCURACY_NOISE) ** 2)
 
 

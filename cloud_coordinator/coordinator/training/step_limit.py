@@ -1,6 +1,6 @@
 """Recognize a ruined version by the length of its step, in a fleet without a validation set. Pure.
 
-A long step alone may be news, such as a new class. So a limit exists only after long steps have led to divergence, and
+A long step alone may come from a new class. So a limit exists only after long steps have led to divergence, and
 an operator has resumed the run. A longer step is then discarded unpublished, which drives `members.search`.
 """
 
