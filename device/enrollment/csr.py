@@ -15,7 +15,6 @@ _SEQUENCE: Final = 0x30
 _SET: Final = 0x31
 _INTEGER: Final = 0x02
 _BIT_STRING: Final = 0x03
-_OCTET_STRING: Final = 0x04
 _UTF8: Final = 0x0C
 _ATTRIBUTES: Final = 0xA0
 

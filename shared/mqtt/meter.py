@@ -19,7 +19,6 @@ _BYTES_ACKED: Final = 120
 _BYTES_RECEIVED: Final = 128
 _NOT_SENT: Final = 144
 _BYTES_SENT: Final = 200
-_BYTES_RETRANS: Final = 208
 _WANTED: Final = 216
 
 
