@@ -15,7 +15,10 @@ after each run of a year, by the percentage of the first release's error that is
 the windows. Its *weighted* rows set ``class_weight = "balanced"``, which trades accuracy for recall.
 
 A run is *bad* if applications end over five points below the better of the other two columns. It is *blocked* if it
-ends with a warning that releases are blocked. DIRECTORY has ``beats.npz``, ``mnist.npz``, ``skab.npz`` and ``air.npz``.
+ends with a warning that releases are blocked. For the seasons, each run of the year counts. A run that keeps pausing
+is stopped ten rounds after its planned end.
+
+DIRECTORY has ``beats.npz``, ``mnist.npz``, ``skab.npz`` and ``air.npz``.
 
     TMPDIR=/dev/shm python -m bench.learning.releases DIRECTORY
     python -m bench.learning.releases DIRECTORY --rows 'digits/*' '*/sign-flip' --seeds 1 2 --verbose
@@ -68,7 +71,7 @@ class Outcome:
     everything: float
     keep: float
     pauses: int
-    is_blocked: bool
+    blocked: int
 
     @property
     def is_bad(self) -> bool:
@@ -84,6 +87,7 @@ def mean_score(versions: Versions, numbers: Sequence[int], phase: Phase) -> floa
 async def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
     first, *later = scenario.phases
     scores = []
+    blocked = 0
     async with aclosing(Fleet(scenario.start, len(first.data), seed, directory)) as fleet:
         await fleet.run(first.data, first.settings)
         old_versions = fleet.served_versions
@@ -91,12 +95,12 @@ async def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
             await fleet.run(phase.data, phase.settings)
             columns = (fleet.served_versions, [fleet.latest_version], old_versions)
             scores.append([mean_score(fleet.versions, numbers, phase) for numbers in columns])
-        is_blocked = any("releases are blocked" in warning for warning in await fleet.warnings())
+            blocked += any("releases are blocked" in warning for warning in await fleet.warnings())
     means = np.mean(scores, axis=0)
     if scenario.start.card.metric.lower_is_better:
         means = 100 * (1 - means / means[-1])
     applications, everything, keep = means
-    return Outcome(applications, everything, keep, fleet.pauses, is_blocked)
+    return Outcome(applications, everything, keep, fleet.pauses, blocked)
 
 
 def show(name: str, outcomes: Sequence[Outcome]) -> None:
@@ -108,7 +112,7 @@ def show(name: str, outcomes: Sequence[Outcome]) -> None:
         f"{len(outcomes):>5}",
         f"{sum(outcome.is_bad for outcome in outcomes):>4}",
         f"{sum(outcome.pauses for outcome in outcomes):>7}",
-        f"{sum(outcome.is_blocked for outcome in outcomes):>8}",
+        f"{sum(outcome.blocked for outcome in outcomes):>8}",
         flush=True,
     )
 

@@ -32,7 +32,7 @@ def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
             after = scorer(read_weights(run.model, run.card.table)).values[monitor]
     # A custom trainer may raise anything, and that must not cost the finished run.
     except Exception as error:  # noqa: BLE001
-        _log.info("the last version is not compared with the initial model: %r", error)
+        _log.warning("the last version is not compared with the initial model: %r", error)
         return []
     if worse_by(before, after, monitor) <= ReleaseConfig().tolerance:
         return []

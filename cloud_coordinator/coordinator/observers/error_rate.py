@@ -17,7 +17,8 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.metric import Metric
 
 _DOCUMENT: Final = "error_rates"
-_USUAL_VERSIONS: Final = 5
+_USUAL_VERSIONS: Final = 20
+"""With only a few, the reference would follow a gradual rise."""
 _DOUBLED_VERSIONS_TO_WARN: Final = 4
 _MIN_FLOOR_RATE: Final = 0.01
 

@@ -98,7 +98,8 @@ class GateObserver(Observer):
         log = self.registry.releases
         flaw = self.registry.guessing(candidate)
         if not flaw and scores is None:
-            if result.is_low:
+            # Early stopping may choose an older version than the guard has just judged.
+            if result.is_low and candidate.version >= result.plan.model_version:
                 flaw = "it scores far worse than the versions before it"
             elif result.config.privacy is None and any(earlier.scores for earlier in log.rejected):
                 # An outage must not overrule the gate. The block ends when the last compared candidate leaves the log.

@@ -114,6 +114,7 @@ class Standing:
         largest_fall: The largest drop in accuracy from the last of the `recent` versions.
         largest_loss: The largest loss of any version.
         low: Low versions in a row, up to the last one.
+        lowered_by: The accuracy that `on_other_data` has subtracted in total.
     """
 
     on: MeasuredOn = MeasuredOn.NOTHING
@@ -122,6 +123,7 @@ class Standing:
     largest_fall: Fraction = 0.0
     largest_loss: Annotated[float, Range(0.0, 1e308)] = 0.0
     low: Count = 0
+    lowered_by: float = field(default=0.0, metadata=codec.SPARSE)
 
     @property
     def reached(self) -> float:
@@ -207,18 +209,25 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
     return DivergenceVerdict(replace(standing, recent=recent, level=level, low=0))
 
 
-def on_harder_data(standing: Standing, earlier_score: float, quality: Quality) -> Standing:
+def on_other_data(standing: Standing, earlier_score: float, quality: Quality) -> Standing:
     """Lower the standing by what a version has lost since it was last scored, which only the data can explain."""
-    points = 0.0 if quality.accuracy is None else max(0.0, earlier_score - quality.accuracy)
+    # Easier data undo this. Otherwise, noise would lower the level in every run.
+    points = 0.0 if quality.accuracy is None else max(earlier_score - quality.accuracy, -standing.lowered_by)
     factor = min(max(1.0, (quality.error or 0.0) / earlier_score), _EXPLODES)
     recent = tuple(
-        replace(score, accuracy=max(0.0, score.accuracy - points), error=factor * score.error)
+        replace(score, accuracy=min(max(0.0, score.accuracy - points), 1.0), error=factor * score.error)
         for score in standing.recent
     )
     # A loss may grow with the square of the error.
     explained_loss = min(factor**2 * standing.largest_loss, quality.loss or 0.0)
     largest_loss = max(standing.largest_loss, explained_loss)
-    return replace(standing, recent=recent, level=max(0.0, standing.level - points), largest_loss=largest_loss)
+    return replace(
+        standing,
+        recent=recent,
+        level=min(max(0.0, standing.level - points), 1.0),
+        largest_loss=largest_loss,
+        lowered_by=standing.lowered_by + points,
+    )
 
 
 def loss_explosion(standing: Standing, quality: Quality) -> str:

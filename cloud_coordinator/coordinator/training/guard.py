@@ -19,6 +19,7 @@ import math
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Annotated, Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -33,7 +34,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     is_guessing,
     judge,
     loss_explosion,
-    on_harder_data,
+    on_other_data,
 )
 from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
 from fleetfed.cloud_coordinator.coordinator.training.step_limit import RunProgress, StepLimit
@@ -204,7 +205,7 @@ class DivergenceGuard:
             standing = Standing()
             state = replace(state, step_limit=None)
         elif not run.versions and quality.version == base.version and earlier_score:
-            standing = on_harder_data(standing, earlier_score, quality)
+            standing = on_other_data(standing, earlier_score, quality)
         verdict = judge(standing, quality)
         is_low = verdict.is_low
         score = _course_score(made.record, quality, config.monitor)
@@ -232,8 +233,7 @@ class DivergenceGuard:
         if verdict.divergence:
             guilty, blamed = (base.round, state.latest) if before else (number, used)
             if before and config.allows_search and not _suspect_settings(state.good, blamed):
-                steps = [record.metrics["step"] for record in self._versions.recent if "step" in record.metrics]
-                state = replace(state, step_limit=StepLimit.after_divergence(steps, run))
+                state = replace(state, step_limit=StepLimit.after_divergence(self._recent_steps(), run))
             restored = await asyncio.to_thread(self._restore_first, self._restorable(verdict.standing), now)
             return self._divergence_judgment(state, verdict.divergence, restored, config, values=blamed, round=guilty)
         if state.step_limit is not None and made.record.metrics["step"] > state.step_limit.rms:
@@ -295,6 +295,11 @@ class DivergenceGuard:
 
     def _load(self) -> GuardState:
         return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
+
+    def _recent_steps(self) -> list[float]:
+        """Return the lengths of the recent steps, latest first, without a model's first step, which may be damped."""
+        later = (record for record, base in pairwise(self._versions.recent) if base.origin is not Origin.PUBLISHED)
+        return [record.metrics["step"] for record in later if "step" in record.metrics]
 
     def _has_new_data(self, state: GuardState, quality: Quality, used: Settings) -> bool:
         """Return whether weights that are known to be good now score worse, which only the data can explain."""

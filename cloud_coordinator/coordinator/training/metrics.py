@@ -89,9 +89,12 @@ class RunMetrics:
 
     def comparison(self, meta: MetaSum, votes: Sequence[MetaSum]) -> Comparison | None:
         """Return the monitor of the round's first version and of the release, or None; see `of_devices`."""
-        if (total := self._counted_comparison(meta)) is None:
-            return meta.comparison
-        return trim_comparison(total, list(filter(None, map(self._counted_comparison, votes))))
+        compared = list(filter(None, map(self._counted_comparison, votes)))
+        if total := self._counted_comparison(meta):
+            return trim_comparison(total, compared)
+        # One false sum can spoil the total. The median of the others then decides.
+        compared.sort(key=lambda vote: vote.release - vote.candidate)
+        return compared[len(compared) // 2] if compared else meta.comparison
 
     def _counted_comparison(self, meta: MetaSum) -> Comparison | None:
         if meta.counts is None or meta.release_counts is None or meta.counts.devices != meta.release_counts.devices:

@@ -34,7 +34,6 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import (
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
 from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_undone
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
-from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
@@ -219,8 +218,8 @@ def take_step(
         StorageError: The stored state is corrupt.
     """
     scheme = scheme_for(plan, card)
-    # The words of the counts are left out, so that asking for metrics does not change the model.
-    words = scheme.ring.layout.n_words - (0 if scheme.counts else count_words(plan.counts))
+    # The words of the analytics are left out, so that metrics and comparisons do not change the model.
+    words = scheme.ring.layout.n_words - scheme.ring.meta.words + replace(scheme.ring.meta, analytics=None).words
     budget = body_size(words) if plan.train.coordinates < plan.train.dimension else 0
     try:
         usable = sums.read(total, plan)

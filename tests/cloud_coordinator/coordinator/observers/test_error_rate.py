@@ -19,6 +19,7 @@ from tests.cloud_coordinator.coordinator.training.test_votes import Fleet, tie
         pytest.param([0.03, 0.03, 0.12, 0.12], 50, 0, id="few errors"),
         pytest.param([0.03, 0.03, 0.12, 0.04], 800, 0, id="recovered"),
         pytest.param([0.12, 0.0, 0.12, 0.12], 800, 0, id="one lucky score"),
+        pytest.param([0.1 + 0.02 * step for step in range(12)], 4000, 4, id="gradual"),
         pytest.param([0.03, 0.12, 0.12], 800, 2, id="from the first round of a trained model"),
     ],
 )

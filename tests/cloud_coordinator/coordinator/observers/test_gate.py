@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -269,6 +270,20 @@ async def test_training_can_return_to_a_release_that_is_older_than_the_kept_vers
     await world.close()
 
 
+async def test_a_rejection_by_devices_delays_the_next_candidate_like_a_release(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1, every=3, rounds=8)
+    await score(fleet, 0.9, 0.85, 0.85, 0.85, 0.9, 0.85, 0.85, 0.85)
+    listed = (await fleet.world.ask(Command.RELEASE_LIST)).result
+    assert ([row["version"] for row in listed["rejected"]], named(fleet.world)) == ([8, 7, 4], [1])
+    await fleet.world.close()
+
+
+async def test_a_rollback_ends_the_warning_about_comparisons_with_the_withdrawn_release(fleet: Fleet) -> None:
+    await score(fleet, 0.8, 0.9, 0.85, 0.85, 0.85)
+    await fleet.world.ask(Command.RELEASE_ROLLBACK)
+    assert "blocked" not in await fleet.warnings()
+
+
 async def abort_round(fleet: Fleet) -> None:
     plan, plan_hash, _ = fleet.world.plan()
     await fleet.world.deliver("g0", Verb.PROPOSE, fleet.sites[0].propose(plan, plan_hash, []))
@@ -367,15 +382,33 @@ async def test_early_stopping_releases_the_best_version_only_if_it_passed_its_co
     await fleet.world.close()
 
 
+async def test_early_stopping_releases_an_uncompared_best_version_although_the_last_is_low(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1, every=100, minimum_sums=1, early_stopping=2)
+    fleet.sites[0].compares = False
+    await score(fleet, 0.88, 0.9, 0.88, 0.6)
+    assert (fleet.world.state(), named(fleet.world)) == (State.FINISHED, [2])
+    await fleet.world.close()
+
+
+def counts(*, finds_class: bool) -> tuple[float, ...]:
+    matrix = np.zeros((5, 5))
+    matrix[:2, :2] = [[90, 9], [0, 1]] if finds_class else [[99, 0], [1, 0]]
+    return 100, 0, *matrix.ravel()
+
+
+async def test_one_sum_without_the_counts_of_the_release_does_not_open_the_gate(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 3, monitor=Metric.RECALL)
+    await fleet.rounds(1, liars=3, counts=counts(finds_class=False), release_counts=counts(finds_class=True))
+    fleet.sites[0].claim = replace(fleet.sites[0].claim, release_counts=())
+    await fleet.world.run_round(*fleet.sites)
+    assert (fleet.world.manifest().version, named(fleet.world)) == (3, [1])
+    await fleet.world.close()
+
+
 @pytest.mark.parametrize(("candidate_finds_class", "released"), [(True, 2), (False, 1)])
 async def test_a_counted_monitor_decides_instead_of_the_accuracy(
     tmp_path: Path, candidate_finds_class: bool, released: int
 ) -> None:
-    def counts(*, finds_class: bool) -> tuple[float, ...]:
-        matrix = np.zeros((5, 5))
-        matrix[:2, :2] = [[90, 9], [0, 1]] if finds_class else [[99, 0], [1, 0]]
-        return 100, 0, *matrix.ravel()
-
     fleet = Fleet(tmp_path, 1, monitor=Metric.RECALL)
     await fleet.rounds(
         2,

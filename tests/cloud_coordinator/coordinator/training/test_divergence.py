@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.divergence import (
     Quality,
     Standing,
     judge,
+    on_other_data,
 )
 from fleetfed.cloud_coordinator.coordinator.training.guard import changed
 
@@ -199,6 +200,16 @@ def test_exploding_loss_is_detected_without_accuracy() -> None:
     standing = judge(judge(Standing(), version(1, 3.0)).standing, version(2, 0.4)).standing
     assert not judge(standing, version(3, 20.0)).divergence
     assert "never exceeded 3" in judge(standing, version(3, 40.0)).divergence
+
+
+@pytest.mark.parametrize(("scores", "level"), [((0.8,), 0.8), ((0.85, 0.95) * 10, 0.9), ((1.0,), 0.9)])
+def test_easier_data_raise_the_level_only_by_what_harder_data_have_taken(
+    scores: tuple[float, ...], level: float
+) -> None:
+    standing = play([0.9] * 6).standing
+    for score in scores:
+        standing = on_other_data(standing, 0.9, quality(7, score))
+    assert standing.level == pytest.approx(level)
 
 
 def test_scores_on_other_data_are_not_compared() -> None:

@@ -87,6 +87,17 @@ async def test_search_that_finds_nobody_pauses_once_and_lifts_the_limit(paused: 
     assert await play(paused, culprits=DEVICES)
 
 
+@pytest.mark.long
+async def test_short_first_step_sets_no_limit(tmp_path: Path) -> None:
+    world = World(tmp_path, rounds=secure_settings(start_when=3))
+    await world.join(ScriptedGateway(world.fleet, "north", DEVICES))
+    await play(world)
+    await play(world, culprits=DEVICES)
+    await play(world, culprits=DEVICES, accuracy=0.2)
+    assert "no single device stands out" in await waiting_for(world)
+    await world.close()
+
+
 @pytest.mark.parametrize(("steps", "rms"), [([4, 1], 2), ([3, 1], None), ([1] * 5 + [9], None), ([], None)])
 def test_limit_needs_a_recent_step_that_stands_out(steps: list[float], rms: float | None) -> None:
     limit = StepLimit.after_divergence(steps, PAUSED_AT)
