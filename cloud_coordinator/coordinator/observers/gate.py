@@ -184,6 +184,10 @@ class GateObserver(Observer):
             return False
         if is_last:
             return log.is_due(candidate.version, 1)
+        # The devices differ between rounds, so a worse version would soon pass by chance if every round compared.
+        compared = [decision.version for decision in log.rejected if decision.scores and decision.scores.held_out]
+        if compared and candidate.version < max(compared) + self._config.every:
+            return False
         # Rounds may be faster than a trial period. If each release ended the one before, none would become active.
         return log.is_due(candidate.version, self._config.every) and log.last(ReleaseStage.CANARY) is None
 

@@ -135,11 +135,8 @@ class ReleaseLog:
         return bool(self.records) and self.records[-1].stage is ReleaseStage.WORSE
 
     def is_due(self, version: int, every: int) -> bool:
-        """Return whether enough versions were made since the last release or the devices' last comparison."""
-        released = [record.release.version for record in self.records]
-        # The devices differ between rounds, so a worse version would soon pass by chance if every round compared.
-        compared = [decision.version for decision in self.rejected if decision.scores and decision.scores.held_out]
-        return not self.held and version >= max(released + compared, default=1) + every
+        """Return whether enough versions were made since the last release, or since the first model."""
+        return not self.held and version >= max((each.release.version for each in self.records), default=1) + every
 
     def continues_release(self, version: VersionRecord) -> bool:
         """Return whether a recent version was trained from the model that applications use, or they have none."""

@@ -390,6 +390,13 @@ async def test_early_stopping_releases_an_uncompared_best_version_although_the_l
     await fleet.world.close()
 
 
+async def test_early_stopping_releases_the_best_version_although_a_later_one_was_rejected(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1, every=3, minimum_sums=1, early_stopping=3)
+    await score(fleet, 0.85, 0.9, 0.86, 0.8, 0.8)
+    assert (fleet.world.state(), named(fleet.world)) == (State.FINISHED, [2])
+    await fleet.world.close()
+
+
 def counts(*, finds_class: bool) -> tuple[float, ...]:
     matrix = np.zeros((5, 5))
     matrix[:2, :2] = [[90, 9], [0, 1]] if finds_class else [[99, 0], [1, 0]]
