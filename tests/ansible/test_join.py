@@ -217,7 +217,7 @@ def test_an_upgrade_to_a_release_that_cannot_train_leaves_the_old_one_running(
 
 def test_missing_data_and_an_outage_stop_no_upgrade(host: LoneHost) -> None:
     host.shell("mv /srv/data/x.csv /srv/data/away; systemctl stop fleetfed-broker")
-    said = host.shell(upgrade(make_release(host, "good")).replace("--timeout 30", "--timeout 5"))
+    said = host.shell(upgrade(make_release(host, "good")))
     assert "x.csv: No such file" in said
     assert "not connected" in said
     assert running_release(host) == "good"
