@@ -70,8 +70,8 @@ _import_options = combined(
         "--last-layers",
         type=click.IntRange(1),
         metavar="N",
-        help="For a .tflite: train only the last N layers.  [default: all, or 1 in each branch of an SSD, and 2 of a "
-        "YOLO]",
+        help="For a .tflite: train only the last N layers.  [default: all; 1 with --add-classes; 1 in each branch "
+        "of an SSD, and 2 of a YOLO]",
     ),
     click.option(
         "--train-class",
@@ -87,7 +87,7 @@ _import_options = combined(
         "--add-classes",
         type=click.IntRange(1),
         metavar="N",
-        help="For a .tflite: append N classes to the head, and keep its weights.",
+        help="For a .tflite: append N classes. Applications get the same file with more scores.",
     ),
     click.option(
         "--output-tensor",

@@ -1,14 +1,16 @@
-"""Read class names from a label file: the user's, or one that is packed into a .tflite. Both are untrusted."""
+"""Read class names from the user's label file, and read or extend those in a .tflite. Both are untrusted."""
 
 from __future__ import annotations
 
+import ast
 import io
 import json
 import re
+import warnings
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from fleetfed.shared.errors import ConfigError
 
@@ -21,7 +23,10 @@ _WITH_GAPS: Final = 1.2
 _NUMBERED: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
 _BOUNDED_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 """`zipfile` unpacks the other methods without a limit."""
-_ULTRALYTICS: Final = "metadata.json"
+_ULTRALYTICS: Final = ("metadata.json", "temp_meta.txt")
+"""Older exports have the second file, which holds a Python literal."""
+_MAX_LITERAL_BYTES: Final = 1 << 16
+"""Python's parser needs several hundred times the size of its input. ImageNet's names take 22 kB."""
 
 
 def given_names(class_names: Sequence[str], label_file: str | Path | None) -> tuple[str, ...]:
@@ -89,9 +94,12 @@ def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, 
     Raises:
         ValueError: the archive or its label file is corrupt, or not exactly one list has a name for each class.
     """
+    files = _unpack(model, lambda name: name == declared if declared else _is_label_file(name))
+    if declared and not files:
+        raise ValueError(f"the model has no packed file {declared[:100]!r}")
     lists = set()
-    for name, content in _unpack(model, declared).items():
-        lists.add(_ultralytics_names(content) if name == _ULTRALYTICS else parse_labels(content))
+    for name, content in files.items():
+        lists.add(_ultralytics_names(content) if name in _ULTRALYTICS else parse_labels(content))
     lists.discard(())
     fitting = [each for each in lists if len(each) == classes]
     if lists and not fitting:
@@ -101,19 +109,74 @@ def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, 
     return fitting[0] if fitting else ()
 
 
-def _unpack(model: bytes, declared: str) -> dict[str, bytes]:
-    """Return the beginning of each packed file that may hold labels, by name."""
-    contents = {}
+def pack_more_labels(model: bytes, source: bytes, classes: int, added: Sequence[str], declared: str = "") -> bytes:
+    """Return a model with the packed files of ``source``. Each list of ``classes`` names gets the ``added`` ones.
+
+    ``declared`` is as in `packed_labels`.
+
+    Raises:
+        ValueError: the archive is corrupt or too large.
+    """
+    files = _unpack(source, lambda _: True)
+    if not files:
+        return model
+    result = io.BytesIO(model)
+    # TFLite's Task Library reads only uncompressed files. A `ZipInfo` has a fixed date, so builds are repeatable.
+    with zipfile.ZipFile(result, "a") as archive:
+        for name, content in files.items():
+            extend = _extend_ultralytics if name in _ULTRALYTICS else _extend_lines
+            has_labels = name == declared or _is_label_file(name)
+            archive.writestr(zipfile.ZipInfo(name), extend(content, classes, added) if has_labels else content)
+    return result.getvalue()
+
+
+def _is_label_file(name: str) -> bool:
+    return name in _ULTRALYTICS or re.search("(?i)label|class", name) is not None
+
+
+def _extend_lines(content: bytes, classes: int, added: Sequence[str]) -> bytes:
+    """Append names to a label file in the form of its other lines. Return any other file unchanged."""
     try:
-        if not (declared or zipfile.is_zipfile(io.BytesIO(model))):
+        names = parse_labels(content)
+    except ValueError:
+        return content
+    if len(names) != classes:
+        return content
+    text = content.decode().rstrip()
+    last = _NUMBERED.fullmatch(text.rpartition("\n")[2].strip())
+    if last and last[0] not in names:
+        separator = last[0][last.end(1) :].removesuffix(last[2].lstrip())
+        first_number = max(int(last[1]) + 1, classes)
+        added = [f"{number}{separator}{name}" for number, name in enumerate(added, first_number)]
+    newline = "\r\n" if "\r\n" in text else "\n"
+    return newline.join([text, *added]).encode() + content[len(text.encode()) :]
+
+
+def _extend_ultralytics(content: bytes, classes: int, added: Sequence[str]) -> bytes:
+    try:
+        names = _ultralytics_names(content)
+    except ValueError:
+        return content
+    if len(names) != classes:
+        return content
+    metadata = _parse_ultralytics(content) | {"names": dict(enumerate((*names, *added)))}
+    return (repr(metadata) if _is_literal(content) else json.dumps(metadata)).encode()
+
+
+def _unpack(model: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
+    """Return some packed files by name. Raise `ValueError` if they are corrupt, too many or too large."""
+    contents: dict[str, bytes] = {}
+    try:
+        if not zipfile.is_zipfile(io.BytesIO(model)):
             return {}
         with zipfile.ZipFile(io.BytesIO(model)) as archive:
-            likely = [name for name in archive.namelist() if name == _ULTRALYTICS or re.search("(?i)label|class", name)]
-            for name in [declared] if declared else likely[:_MAX_PACKED]:
+            for name in filter(is_wanted, dict.fromkeys(archive.namelist())):
                 if archive.getinfo(name).compress_type not in _BOUNDED_METHODS:
                     raise NotImplementedError("only the compression method Deflate is supported")
                 with archive.open(name) as file:
                     contents[name] = file.read(_MAX_BYTES + 1)
+                if len(contents) > _MAX_PACKED or len(contents[name]) > _MAX_BYTES:
+                    raise OverflowError(f"more than {_MAX_PACKED} files, or more than {_MAX_BYTES:,} bytes in one")
     # zipfile raises errors of about ten types for a corrupt archive.
     except Exception as error:
         raise ValueError(f"it cannot be unpacked: {str(error)[:100]!r}") from error
@@ -121,10 +184,27 @@ def _unpack(model: bytes, declared: str) -> dict[str, bytes]:
 
 
 def _ultralytics_names(content: bytes) -> tuple[str, ...]:
-    """Return the names in ``{"names": {"0": "cat"}}``; nothing for JSON of another form."""
+    """Return the names in ``{"names": {"0": "cat"}}``; nothing for data of another form."""
+    metadata = _parse_ultralytics(content)
     try:
-        names = json.loads(content)["names"]
+        names = {str(number): name for number, name in metadata["names"].items()}
         lines = "\n".join(names[str(number)] for number in range(len(names)))
-    except (KeyError, TypeError, RecursionError):
+    except (AttributeError, KeyError, TypeError):
         return ()
     return parse_labels(lines.encode())
+
+
+def _is_literal(content: bytes) -> bool:
+    return content.startswith(b"{'")
+
+
+def _parse_ultralytics(content: bytes) -> Any:
+    """Parse JSON or a Python literal. Raise `ValueError` if it is malformed or too large."""
+    if _is_literal(content) and len(content) > _MAX_LITERAL_BYTES:
+        raise ValueError(f"it has more than {_MAX_LITERAL_BYTES:,} bytes")
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            return ast.literal_eval(content.decode()) if _is_literal(content) else json.loads(content)
+    # The parser raises MemoryError for deep nesting.
+    except (ValueError, SyntaxError, TypeError, OverflowError, RecursionError, MemoryError) as error:
+        raise ValueError("it is neither JSON nor a Python literal") from error

@@ -13,7 +13,7 @@ from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.write_back import original_of
+from fleetfed.shared.model.write_back import original_of, write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
 
@@ -37,7 +37,8 @@ def is_original_of(path: Path, trainable: bytes) -> bool:
 def check_original(path: Path, trainable: bytes, card: ModelCard) -> None:
     """Raise `ConfigError` unless a model can be written back into exactly this file."""
     expected, found = (hashlib.sha256(each).hexdigest() for each in (original_of(trainable, card), read(path)))
-    if found != expected:
+    # With added classes, the model carries a larger file than the imported one.
+    if found != expected and not is_original_of(path, trainable):
         raise ConfigError(
             f"model {card.name} was imported from a file with the SHA-256 {expected[:12]}, but {path} has "
             f"{found[:12]}. Use the file that was imported, or omit it"
@@ -69,7 +70,11 @@ def build(path: Path, **options: Any) -> BuiltModel:
     if card is not None:
         card.check_file(data)
     is_trainable = card is not None and card.signatures != INFERENCE
-    if card is not None and is_trainable and given.keys() & {"classes", "add_classes"}:
+    if card is not None and card.origin is not None and "add_classes" in given:
+        data = write_back(data, card).data
+        if card.classes:
+            given = {"outputs": list(map(str, card.origin.outputs)), "objective": card.task.value} | given
+    elif card is not None and is_trainable and given.keys() & {"classes", "add_classes"}:
         from fleetfed.models.export.inference import make_inference_file
 
         data = make_inference_file(data)

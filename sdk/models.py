@@ -78,8 +78,8 @@ def build(
             batch normalization.
         rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
             then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
-        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, or to 1 in each branch of an
-            SSD, and 2 of a YOLO.
+        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, to 1 with ``add_classes``,
+            or to 1 in each branch of an SSD, and 2 of a YOLO.
         train_classes: For an object detector: the classes that the devices label, by name or number. Only these learn.
         classes: For a .tflite: the number of classes of a new head.
         add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.

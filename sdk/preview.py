@@ -15,6 +15,7 @@ from fleetfed.models.assembly.pictures import describe_pixels, describe_resizing
 from fleetfed.sdk.box_drawing import Sample
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.pixel_trial import PixelTrial
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
@@ -22,7 +23,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.boxes import SHOWN_SCORE, Objects
 from fleetfed.shared.model.card import Input, ModelCard
-from fleetfed.shared.model.chance import LIKELY_CAUSES, has_trained_head, is_near_chance
+from fleetfed.shared.model.chance import has_trained_head, is_near_chance, likely_causes, tags_sound
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.detections import detect, labeled
 from fleetfed.shared.model.interpreter import Model
@@ -39,6 +40,7 @@ _MAX_DRAWN: Final = 6
 _MIN_JUDGED: Final = 10
 _MAX_LISTED: Final = 12
 _LUCK: Final = 0.03
+_LOW_RECALL: Final = 0.25
 _ONE_CLASS: Final = 0.9
 """With such a share of one class in the data, a good model and a constant answer cannot be told apart."""
 
@@ -64,7 +66,7 @@ class Preview:
     samples: list[Sample] = field(default_factory=list)
 
     def check(self, *, allow_low_score: bool) -> None:
-        """Raise `ConfigError` if the model only guesses, unless that is allowed."""
+        """Raise `ConfigError` if the model seems to get the wrong input, unless that is allowed."""
         if self.guessing and not allow_low_score:
             raise ConfigError(f"{self.guessing}. To continue anyway, pass --allow-low-score (`allow_low_score=True`)")
 
@@ -79,17 +81,20 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     """
     is_trained = has_trained_head(file, card)
     takes_pictures = card.series is None and any(each.pixel_rule for each in card.inputs)
-    if not sources or not (is_trained or takes_pictures):
+    if not sources or not (is_trained or takes_pictures or tags_sound(card)):
         return Preview()
     notes: list[str] = []
     parts = _read(sources, card, notes)
     if card.objects:
         return replace(_preview_objects(_open(file, card), card.objects, parts, list(sources)), notes=notes)
+    if tags_sound(card):
+        return replace(_preview_sound(_open(file, card), parts, len(sources)), notes=notes)
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
         return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
 
     model = _open(file, card)
+    trial = PixelTrial(model)
     rng = np.random.default_rng(0)
     lines = []
     labels = []
@@ -97,16 +102,19 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     counts: Counter[int] = Counter()
     for data in parts:
         lines = lines or list(_describe_pictures(card, data))
-        counts.update(part_of(data.y, card.output.name).tolist())
-        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED / len(sources))]:
+        classes = part_of(data.y, card.output.name)
+        counts.update(classes.tolist())
+        is_learned = classes < card.classes - card.added_classes
+        for index in rng.permutation(np.flatnonzero(is_learned))[: math.ceil(_MAX_SCORED / len(sources))]:
             x, y = data.batch(index[None])
+            trial.add(data, index)
             labels.append(part_of(y, card.output.name)[0])
             answers.append(answers_of(card.output, part_of(model.infer(x), card.output.name))[0])
     present = [number for number in range(card.classes) if counts[number]]
     lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {_list_classes(card, present)}.")
-    scored = _judge(card, np.array(labels), np.array(answers))
+    scored = _judge(card, np.array(labels), np.array(answers)) if labels else Preview()
     warnings = scored.warnings + _warn_of_forgetting(card, counts)
-    return replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes)
+    return _with_trial(replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes), trial, card)
 
 
 def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
@@ -136,14 +144,20 @@ def _preview_objects(
     """Score an object detector. A low score stops nothing, because it is usual for a stock file on new pictures."""
     rng = np.random.default_rng(0)
     lines: list[str] = []
+    trial = PixelTrial(model)
     pictures: list[Matches] = []
     samples: list[Sample] = []
     counts: Counter[int] = Counter()
+    per_device = math.ceil(_MAX_DETECTED / len(devices))
     for device, data in zip(devices, parts, strict=True):
         lines = lines or list(_describe_pictures(model.card, data))
         counts.update(labeled(np.concatenate(data.y))[:, 0].astype(int).tolist())
+        order = rng.permutation(len(data))
+        is_trained_box = np.isin(data.y[..., 0], objects.trained) & (data.y[..., 3] > 0)
+        for index in order[is_trained_box[order].any(axis=1)][:per_device]:
+            trial.add(data, index)
         own = []
-        for index in rng.permutation(len(data))[: math.ceil(_MAX_DETECTED / len(devices))]:
+        for index in order[:per_device]:
             x, y = data.batch(index[None])
             outputs = model.infer(x)
             pictures += match(outputs, y, objects)
@@ -160,7 +174,37 @@ def _preview_objects(
         for each in objects.trained
         if not counts[each]
     ]
-    return Preview(lines, warnings[:_MAX_LISTED], samples=samples)
+    return _with_trial(Preview(lines, warnings[:_MAX_LISTED], samples=samples), trial, model.card)
+
+
+def _with_trial(seen: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
+    """Stop if another pixel range is clearly better than an inferred one. Only warn if the user has stated it."""
+    problem = trial.better_range()
+    if not problem:
+        return seen
+    if seen.guessing:
+        return replace(seen, guessing=f"{seen.guessing}. In particular, {problem}")
+    if card.inputs[0].infers_pixels:
+        return replace(seen, guessing=problem)
+    return replace(seen, warnings=[*seen.warnings, problem])
+
+
+def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devices: int) -> Preview:
+    """Score a model with several labels by its recall. Its accuracy is near 1 even if it finds nothing."""
+    card = model.card
+    rng = np.random.default_rng(0)
+    hits: list[bool] = []
+    counts: Counter[int] = Counter()
+    for data in parts:
+        counts.update(np.nonzero(data.y)[-1].tolist())
+        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED / devices)]:
+            x, y = data.batch(index[None])
+            hits += answers_of(card.output, model.infer(x))[y > 0].astype(bool).tolist()
+    score = f"the model finds {sum(hits):,} of {len(hits):,} labels in your clips"
+    warnings = _warn_of_forgetting(card, counts)
+    if len(hits) >= _MIN_JUDGED and np.mean(hits) < _LOW_RECALL:
+        warnings.append(f"{score}. {likely_causes(card)}")
+    return Preview([f"Before training, {score}."], warnings)
 
 
 def _describe_classes(card: ModelCard) -> list[str]:
@@ -200,10 +244,10 @@ def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
     score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
     guessing = ""
     if len(labels) >= _MIN_JUDGED and is_near_chance(accuracy, chance):
-        guessing = f"model {card.name} is trained, but scores near chance: {score}. {LIKELY_CAUSES}"
+        guessing = f"model {card.name} is trained, but scores near chance: {score}. {likely_causes(card)}"
     elif len(labels) >= _MIN_JUDGED and _ignores_input(labels, answers):
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
-        guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {LIKELY_CAUSES}"
+        guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {likely_causes(card)}"
     lines = [f"Before training, the model scores {score}."]
     return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, guessing=guessing)
 

@@ -24,12 +24,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from PIL import Image
 
 import fleetfed
 from bench.support import plain_detection
+from bench.support.deployed_jobs import THERMAL_ALTITUDES_METERS, write_thermal
 
-DEVICES: Final = (60, 80, 90, 110, 130)
 PARTS: Final = ("fleet", "rehearsal", "alone")
 MIN_SSD: Final = 0.37
 MIN_YOLO_GAIN: Final = 0.12
@@ -56,19 +55,6 @@ class Scorer:
 
 def show(name: str, row: dict[str, float]) -> None:
     print(f"{name:<24}", *(f"{key} {value:<6.3g}" for key, value in row.items()), flush=True)
-
-
-def write_folders(source: Path, directory: Path, most: int) -> None:
-    data = dict(np.load(source))
-    folders = {f"fleet/{each}": np.flatnonzero(data["altitude"] == each)[:most] for each in DEVICES}
-    folders["test"] = np.flatnonzero(~np.isin(data["altitude"], DEVICES))
-    for name, numbers in folders.items():
-        for kind in ("images", "labels"):
-            (directory / name / kind).mkdir(parents=True)
-        for number in numbers:
-            Image.fromarray(data["x"][number]).save(directory / name / f"images/{number}.png")
-            rows = data["boxes"][number]
-            np.savetxt(directory / name / f"labels/{number}.txt", rows[rows[:, 3] > 0], "%.6g")
 
 
 def train(start: Any, data: Any, rounds: int, **settings: Any) -> Any:
@@ -103,7 +89,7 @@ def main() -> int:
     stock, photos, few = options.model.read_bytes(), sorted(options.photos.iterdir()), options.rounds[0]
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
-        write_folders(options.thermal, directory, options.pictures)
+        write_thermal(options.thermal, directory, options.pictures)
         fleet, scorer = directory / "fleet", Scorer(stock, directory / "test", photos[1::2])
         scorer.add("stock", stock)
         start = fleetfed.build(options.model, train_classes=[0])
@@ -121,7 +107,7 @@ def main() -> int:
                     f"rehearsal, {few} rounds", train(rehearsing, fleet, few, seed=seed).to_tflite(options.model)
                 )
         for seed in options.seeds if "alone" in options.parts else ():
-            for device in DEVICES:
+            for device in THERMAL_ALTITUDES_METERS:
                 run = train(start, [fleet / str(device)], few, seed=seed, mode="plain")
                 scorer.add(f"{device} m alone, {few} rounds", run.to_tflite(options.model))
 

@@ -27,7 +27,11 @@ def detect(file: bytes, pictures: list[Path]) -> list[Any]:
     for path in pictures:
         picture = ImageOps.exif_transpose(Image.open(path)).convert("RGB")
         pixels = np.array(picture.resize(tuple(given["shape"][[2, 1]]), Image.Resampling.BILINEAR), int)
-        runtime.set_tensor(given["index"], (pixels + np.iinfo(given["dtype"]).min).astype(given["dtype"])[None])
+        if len(results) == 1:
+            # A YOLO's application feeds x / 255, whatever the file was calibrated with. An SSD takes the bytes.
+            scale, zero = given["quantization"]
+            pixels = np.rint(pixels / 255 / scale + zero)
+        runtime.set_tensor(given["index"], pixels.astype(given["dtype"])[None])
         runtime.invoke()
         outputs = [runtime.get_tensor(each["index"])[0] for each in results]
         if len(outputs) == 4:
@@ -51,7 +55,7 @@ def _suppress(candidates: Any) -> Any:
     return np.reshape(kept, (-1, 6))
 
 
-def _hits(detections: list[Any], labels: list[Any]) -> tuple[Any, Any]:
+def find_hits(detections: list[Any], labels: list[Any]) -> tuple[Any, Any]:
     """Return all scores in falling order, and whether each detection has found a label. Labels lack the score."""
     pairs = []
     for rows, truth in zip(detections, labels, strict=True):
@@ -66,13 +70,18 @@ def _hits(detections: list[Any], labels: list[Any]) -> tuple[Any, Any]:
     return scores, hits
 
 
+def average_precision(hits: Any, labels: int) -> float:
+    """Return the AP50 of a result of `find_hits`."""
+    envelope = np.maximum.accumulate((hits.cumsum() / np.arange(1, len(hits) + 1))[::-1])[::-1]
+    return float(envelope @ hits / labels)
+
+
 def score_people(detections: list[Any], labels: list[Any]) -> dict[str, float]:
     """Return AP50 for class 0, and its precision and recall at `SHOWN`."""
-    scores, hits = _hits([each[each[:, 1] == 0] for each in detections], labels)
-    envelope = np.maximum.accumulate((hits.cumsum() / np.arange(1, len(hits) + 1))[::-1])[::-1]
+    scores, hits = find_hits([each[each[:, 1] == 0] for each in detections], labels)
     people, shown = sum(map(len, labels)), hits[scores >= SHOWN]
     precision = shown.sum() / max(len(shown), 1)
-    return {"AP50": envelope @ hits / people, "precision": precision, "recall": shown.sum() / people}
+    return {"AP50": average_precision(hits, people), "precision": precision, "recall": shown.sum() / people}
 
 
 def agreement(detections: list[Any], originals: list[Any]) -> dict[str, float]:
@@ -83,6 +92,6 @@ def agreement(detections: list[Any], originals: list[Any]) -> dict[str, float]:
             [rows[(rows[:, 0] >= SHOWN) & ((rows[:, 1] == 0) == is_person)] for rows in each]
             for each in (detections, originals)
         )
-        _, hits = _hits(new, [each[:, 1:] for each in old])
+        _, hits = find_hits(new, [each[:, 1:] for each in old])
         counts |= {f"{name} kept": hits.sum(), f"{name} new": len(hits) - hits.sum()}
     return counts

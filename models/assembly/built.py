@@ -133,7 +133,7 @@ def describe_input(
                 f"--input-range has {len(ends.black)} channels, but the model's input has the shape {first.shape}. "
                 "Pass one number for each end"
             )
-        first = replace(first, range=ends.range, pixels=ends if len(ends.black) > 1 else None)
+        first = replace(first, range=ends.range, pixels=ends if len(ends.black) > 1 else None, infers_pixels=False)
     described = replace(first, unit=input_unit[:100] or first.unit, columns=tuple(columns) or first.columns)
     return described, *inputs[1:]
 

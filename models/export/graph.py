@@ -120,6 +120,11 @@ def parse(data: bytes | bytearray) -> Any:
 def write(model: Any) -> bytes:
     """Encode a file without its unreferenced parts. The model is consumed."""
     _drop_unused(model)
+    return encode_aligned(model)
+
+
+def encode_aligned(model: Any) -> bytes:
+    """Encode a file with its buffers aligned, as microcontrollers need them. The model is consumed."""
     model.buffers = [_AlignedBuffer(buffer.data) for buffer in model.buffers]
     return encode(model)
 

@@ -13,15 +13,16 @@ from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
 from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.autodiff.program import Program
 from fleetfed.models.autodiff.signatures import write_program
-from fleetfed.models.importer import head, normalization, verify
+from fleetfed.models.importer import growth, head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
 from fleetfed.models.importer.interface import End, describe_outputs
-from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained
+from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained, without_front_end
 from fleetfed.models.importer.network import Network, read_network
 from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
 from fleetfed.models.importer.objects.branches import choose_layers
 from fleetfed.models.importer.objects.families import Family, find_family
+from fleetfed.models.importer.objects.others import name_grid_detector
 from fleetfed.models.importer.objects.program import choose_classes, describe_training, make_program
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.models.importer.origin import RELEASES_TRAINABLE, attach_original
@@ -37,11 +38,13 @@ from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 2
+VERSION: Final = 3
 """Of the importer: raised whenever it would build another file from the same original."""
 _FINE_TUNING_RATE: Final = 1e-4
 _TRAINING_RATE: Final = 1e-3
 """Adam's learning rate for an untrained model, or for a head alone. It would ruin layers with folded normalization."""
+_CLASS_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.03, epsilon=0.05)
+"""With a tiny epsilon, a device that never sees a class lowers its score as fast as another device raises it."""
 _NEW_HEAD_GAIN: Final = 8.0
 """Makes a new head learn about as fast as it would alone, while the layers before it are fine-tuned."""
 _COMPARED: Final = 4
@@ -59,10 +62,11 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     if family := find_family(data, original):
         return _build_object_detector(data, original, family, replace(options, batch=options.batch or family.batch))
     options = replace(options, batch=options.batch or DEFAULT_BATCH)
-    if problems := find_problems(original):
-        raise CannotBuildError(options.name, problems)
-    if options.train_classes:
-        raise ConfigError("it is not an object detector. Omit --train-class")
+    _check_trainable(original, options)
+    source = data
+    if options.add_classes:
+        data, options = _with_added_classes(data, original, options)
+        original = choose_outputs(read_network(data), options.outputs)
     is_trained = not looks_untrained(original, find_layers(original))
     described = Description(data, original, options)
     inputs = described.inputs(is_trained=is_trained)
@@ -75,9 +79,11 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         x, _ = examples.batch(np.arange(len(examples)))
     original, runs = _run(data, original, by_input(x[:_COMPARED], inputs))
 
-    network = _with_head(original, options)
+    network = original
+    if options.classes:
+        network = head.with_new_head(original, options.classes, multi_label=options.objective == Task.MULTI_LABEL)
     ends = described.outputs(network)
-    layers = find_layers(network)[-options.last_layers :]
+    layers = without_front_end(network, find_layers(network))[-options.last_layers :]
     if not layers:
         raise ConfigError("it has no weights to train. Choose a later tensor with --output-tensor")
     is_fine_tuned = len(layers) > 1 and is_trained
@@ -89,12 +95,16 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     trainable = Trainable(network, inputs, ends, layers, normalizations=normalizations, gains=gains)
 
     program = replace(trainable.program(), rehearses=options.rehearse)
-    file, card = _write(program, data, options, _FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
-    card = replace(card, is_pretrained=not options.classes and has_clearly_trained_head(original))
+    optimizer = _adam(_FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
+    if options.add_classes and len(layers) == 1:
+        optimizer = _CLASS_OPTIMIZER
+    file, card = _write(program, source, options, optimizer)
+    is_pretrained = not options.classes and has_clearly_trained_head(original)
+    card = replace(card, is_pretrained=is_pretrained, added_classes=options.add_classes)
     batch = x[np.arange(options.batch) % len(x)]
     built = assemble(file, card, program.first_weights(), "float32")
     with Model(built.data, card) as model:
-        agreement = verify.verify_scores(model, original, [] if options.has_new_head else ends, x, runs)
+        agreement = verify.verify_scores(model, original, [] if options.classes else ends, x, runs)
         slope = verify.verify_gradient(model, batch)
     if options.frozen != "float32":
         built = assemble(file, card, program.first_weights(), options.frozen, batch)
@@ -106,8 +116,10 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         *notes_on_examples,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
     )
-    if options.has_new_head:
+    if options.classes:
         built = built.with_notes(f"The new head does not fit the original file. {RELEASES_TRAINABLE}")
+    elif card.scales_on_device:
+        built = built.with_notes(f"Devices standardize its input. {RELEASES_TRAINABLE}")
     else:
         built = attach_original(built, data, original, layers, [end.tensor for end in ends])
     if options.rehearse and examples is not None:
@@ -116,6 +128,20 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()
     return built
+
+
+def _check_trainable(network: Network, options: ImportOptions) -> None:
+    """Raise `ConfigError` if a network that is not of a known family of object detectors cannot be trained."""
+    if problems := find_problems(network):
+        raise CannotBuildError(options.name, problems)
+    is_explained = options.objective or options.classes or options.outputs or options.card
+    if not is_explained and (kind := name_grid_detector(network)):
+        raise ConfigError(
+            f"it looks like an object detector ({kind}) whose boxes FleetFed cannot decode. Use an SSD or a YOLOv8. "
+            "If your targets describe each cell of its output, pass --objective"
+        )
+    if options.train_classes:
+        raise ConfigError("it is not an object detector. Omit --train-class")
 
 
 def _build_object_detector(data: bytes, whole: Network, family: Family, options: ImportOptions) -> BuiltModel:
@@ -137,7 +163,7 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
     depth = options.last_layers or family.depth
     layers = choose_layers(network, family, depth, objects.trained)
     program, caching = make_program(network, family, inputs, layers, output)
-    file, card = _write(replace(program, rehearses=options.rehearse), data, options, family.rate)
+    file, card = _write(replace(program, rehearses=options.rehearse), data, options, _adam(family.rate))
     card = replace(card, is_pretrained=True)
     built = assemble(file, card, program.first_weights(), "float32")
     # The candidates are not a tensor of the file, so they get the next free number.
@@ -173,17 +199,16 @@ def _run(data: bytes, network: Network, examples: Sequence[Sequence[Array]]) -> 
     return settled(network, runs[0], network.following([*network.inputs.values(), *weights])), runs
 
 
-def _with_head(network: Network, options: ImportOptions) -> Network:
-    if options.classes:
-        return head.with_new_head(network, options.classes, multi_label=options.objective == Task.MULTI_LABEL)
-    if options.add_classes:
-        if _is_autoencoder(network, options):
-            raise ConfigError(
-                "its output has the shape of its input, so it looks like an autoencoder, which has no classes. "
-                "Use --classes for a new head, or --objective if the output does hold one score per class"
-            )
-        return head.with_added_classes(network, options.add_classes)
-    return network
+def _with_added_classes(data: bytes, network: Network, options: ImportOptions) -> tuple[bytes, ImportOptions]:
+    """Return the file with more classes, and the options with which to import it."""
+    if _is_autoencoder(network, options):
+        raise ConfigError(
+            "its output has the shape of its input, so it looks like an autoencoder, which has no classes. "
+            "Use --classes for a new head, or --objective if the output does hold one score per class"
+        )
+    grown = growth.add_classes(data, network, options.add_classes)
+    grown, names = Description(data, network, options).label_grown_file(grown)
+    return grown, replace(options, class_names=names, last_layers=options.last_layers or 1)
 
 
 def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
@@ -192,7 +217,13 @@ def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
     return any(end.output.autoencodes for end in describe_outputs(network, options.objective, None))
 
 
-def _write(program: Program, original: bytes, options: ImportOptions, rate: float) -> tuple[bytes, ModelCard]:
+def _adam(rate: float) -> OptimizerSettings:
+    return OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=rate)
+
+
+def _write(
+    program: Program, original: bytes, options: ImportOptions, optimizer: OptimizerSettings
+) -> tuple[bytes, ModelCard]:
     return write_program(
         program,
         batch=options.batch,
@@ -200,5 +231,5 @@ def _write(program: Program, original: bytes, options: ImportOptions, rate: floa
         metadata={"fleetfed_import": hashlib.sha256(original).digest()},
         name=options.name,
         builder=f"fleetfed importer {VERSION}",
-        optimizer=OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=rate),
+        optimizer=optimizer,
     )

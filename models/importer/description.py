@@ -11,8 +11,8 @@ from fleetfed.models.importer.interface import End, describe_inputs, describe_ou
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.pixel_range import check_held, note_difference, with_pixel_range
-from fleetfed.models.labels import packed_labels, read_label_file
+from fleetfed.models.importer.pixel_range import check_held, note_difference, quantized_range, with_pixel_range
+from fleetfed.models.labels import pack_more_labels, packed_labels, read_label_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task, main_output
 
@@ -44,24 +44,27 @@ class Description:
         network = self._original
         options = self._options
         inputs = list(describe_inputs(network))
-        if options.card is not None and len(options.card.inputs) == len(inputs):
+        has_card = options.card is not None and len(options.card.inputs) == len(inputs)
+        if options.card is not None and has_card:
             known = {each.name: each for each in options.card.inputs}
-            inputs = [known[name] for name in network.inputs]
-        else:
-            for at, number in enumerate(network.inputs.values()):
-                is_given = at == 0 and options.input_range is not None
-                if inputs[at].pixel_rule is not None and not is_given:
-                    declared = self._metadata.pixels.get(number)
-                    inputs[at], reason = with_pixel_range(inputs[at], network, number, declared, is_trained=is_trained)
-                    # An input without a channel axis more often takes sensor windows.
-                    if len(inputs[at].shape) == 3:
-                        self.notes.append(describe_pixels(inputs[at], reason))
+            inputs = [known[described.name] for described in inputs] if len(inputs) > 1 else list(known.values())
+        for at, number in enumerate(network.inputs.values()):
+            if inputs[at].pixel_rule is None:
+                continue
+            inputs[at] = replace(inputs[at], quantized_range=quantized_range(network, number))
+            is_given = has_card or (at == 0 and options.input_range is not None)
+            if not is_given:
+                declared = self._metadata.pixels.get(number)
+                inputs[at], reason = with_pixel_range(inputs[at], declared, is_trained=is_trained)
+                # An input without a channel axis more often takes sensor windows.
+                if len(inputs[at].shape) == 3:
+                    self.notes.append(describe_pixels(inputs[at], reason))
         described = describe_input(inputs, options.input_range, options.input_unit, options.columns)
         pixels = described[0].pixel_rule
         if options.input_range is not None and pixels is not None:
             first = next(iter(network.inputs.values()))
-            check_held(network, first, pixels)
-            own, source = with_pixel_range(inputs[0], network, first, self._metadata.pixels.get(first), is_trained=True)
+            check_held(inputs[0].quantized_range, pixels)
+            own, source = with_pixel_range(inputs[0], self._metadata.pixels.get(first), is_trained=True)
             self.notes += note_difference(pixels, own.pixels, source)
         return described
 
@@ -71,7 +74,7 @@ class Description:
         card = self._options.card
         task = options.objective
         names = tuple(options.class_names)
-        keeps_outputs = not (options.has_new_head or options.outputs)
+        keeps_outputs = not (options.classes or options.outputs)
         if card is not None and len(card.outputs) == 1 and card.classes and keeps_outputs:
             task = task or card.task
             names = names or card.class_names
@@ -81,12 +84,10 @@ class Description:
         may_be_logits = len(ends) == 1 and not (task or main.output.classes) and options.y is None
         if not (names or options.has_new_head) and (main.output.classes or may_be_logits):
             names = self._find_names(main)
-        if names and may_be_logits:
+        if (names and may_be_logits) or (options.add_classes and not main.output.classes):
             ends = describe_outputs(network, Task.CLASSIFICATION, None)
             main = ends[0]
         check_names(options.name, names, main.output.classes)
-        if names and options.add_classes:
-            self._check_old_names(names[: -options.add_classes])
         named = replace(main, output=replace(main.output, class_names=names))
         return [named if end is main else end for end in ends]
 
@@ -107,15 +108,37 @@ class Description:
         check_names(self._options.name, names, classes)
         return names
 
-    def _check_old_names(self, names: tuple[str, ...]) -> None:
-        """Raise `ConfigError` if a class that the head keeps has moved. It may get another name."""
-        card, (tensor,) = self._options.card, self._original.outputs.values()
-        known = card.class_names if card else self._packed_names(tensor, len(names))
-        for number, (name, old) in enumerate(zip(names, known, strict=False)):
-            if name != old and name in known:
+    def label_grown_file(self, grown: bytes) -> tuple[bytes, tuple[str, ...]]:
+        """Return the file with added classes together with the original's packed files, and all its class names.
+
+        An old class may get another name. A new class without a name is named by its number.
+
+        Raises:
+            ConfigError: The given names do not fit, an old class has moved, or the packed files cannot be copied.
+        """
+        options = self._options
+        (tensor,) = self._original.outputs.values()
+        old_count = self._original.tensors[tensor].shape[-1]
+        new_count = old_count + options.add_classes
+        old_names = options.card.class_names if options.card else ()
+        old_names = old_names or self._packed_names(tensor, old_count) or self._nearby_names(old_count)
+        names = tuple(options.class_names) or self._nearby_names(new_count)
+        check_names(options.name, names, new_count)
+        if not all(name and name.isprintable() for name in names[old_count:]):
+            raise ConfigError("the name of a new class is empty or has a control character. Choose another name")
+        for number, (name, old) in enumerate(zip(names, old_names, strict=False)):
+            if name != old and name in old_names:
                 raise ConfigError(
                     f"its class {number} is {old!r}, not {name!r}. List the old classes first, in their order"
                 )
+        added = names[old_count:] or tuple(map(str, range(old_count, new_count)))
+        if old_names and not names:
+            names = old_names + added
+        declared = self._metadata.label_files.get(tensor, "")
+        try:
+            return pack_more_labels(grown, self._data, old_count, added, declared), names
+        except ValueError as error:
+            raise ConfigError(f"its packed files cannot be copied: {error}. Convert the model again") from error
 
     def _find_names(self, end: End) -> tuple[str, ...]:
         classes = end.output.classes or math.prod(end.output.shape)

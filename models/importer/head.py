@@ -15,7 +15,7 @@ from fleetfed.models.importer.rules.shapes import PASSING
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.stored import Stored
 
-_PER_CLASS: Final = PASSING | {"MEAN", "AVERAGE_POOL_2D", "RESIZE_BILINEAR", "RESIZE_NEAREST_NEIGHBOR"}
+PER_CLASS_OPERATORS: Final = PASSING | {"MEAN", "AVERAGE_POOL_2D", "RESIZE_BILINEAR", "RESIZE_NEAREST_NEIGHBOR"}
 """The operators that can follow a head, because they treat any number of classes alike."""
 
 
@@ -25,8 +25,8 @@ def with_new_head(network: Network, classes: int, *, multi_label: bool) -> Netwo
     Raises:
         ConfigError: the network has several outputs.
     """
-    network, _ = _without_squash(network)
-    head = _find_head(network)
+    network = without_squash(network)
+    head = find_head(network)
     if head is None:
         network = _with_dense_layer(_without_product(network))
         head = network.nodes[-1]
@@ -37,26 +37,8 @@ def with_new_head(network: Network, classes: int, *, multi_label: bool) -> Netwo
     return _with_squash(_with_weights(network, head, kernel, np.zeros(classes)), multi_label)
 
 
-def with_added_classes(network: Network, count: int) -> Network:
-    """Append classes to the last layer, and keep its weights. Each begins as the mean class, so no answer changes.
-
-    Raises:
-        ConfigError: the network has several outputs, or does not end in a layer with one score per class.
-    """
-    network, squash = _without_squash(network)
-    head = _find_head(network)
-    kernel = None if head is None else network.values(head.inputs[1])
-    if head is None or kernel is None or len(kernel) < 2:
-        raise ConfigError("it does not end in a layer with one score per class. Use --classes for a new head")
-    bias = network.values(head.input(2))
-    if bias is None:
-        bias = np.zeros(len(kernel))
-    kernel, bias = (np.concatenate([each, *[each.mean(0, keepdims=True)] * count]) for each in (kernel, bias))
-    return _with_squash(_with_weights(network, head, kernel, bias), squash == "LOGISTIC")
-
-
-def _without_squash(network: Network) -> tuple[Network, str]:
-    """Return the network up to its logits, and the kind of the operator that followed them."""
+def without_squash(network: Network) -> Network:
+    """Return the network up to its logits. Raise `ConfigError` if it has several outputs."""
     if len(network.outputs) > 1:
         raise ConfigError(
             f"a new head needs a single output. Choose among {', '.join(network.outputs)} with --output-tensor"
@@ -64,16 +46,16 @@ def _without_squash(network: Network) -> tuple[Network, str]:
     (output,) = network.outputs.values()
     last = last_operator(network, output)
     if last is None or last.kind not in SQUASHES:
-        return network, ""
-    return network.ending_at({"y": last.inputs[0]}), last.kind
+        return network
+    return network.ending_at({"y": last.inputs[0]})
 
 
-def _find_head(network: Network) -> Node | None:
+def find_head(network: Network) -> Node | None:
     """Return the last layer if its units are the output's last axis and it has no activation."""
     (output,) = network.outputs.values()
     units = network.tensors[output].shape[-1:]
     node = network.producer(output)
-    while node is not None and node.kind in _PER_CLASS and network.tensors[node.inputs[0]].shape[-1:] == units:
+    while node is not None and node.kind in PER_CLASS_OPERATORS and network.tensors[node.inputs[0]].shape[-1:] == units:
         node = network.producer(node.inputs[0])
     if node is None or node.kind not in ("FULLY_CONNECTED", "CONV_2D") or not network.is_constant(node.inputs[1]):
         return None

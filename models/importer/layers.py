@@ -30,6 +30,8 @@ _ROLES: Final[dict[str, dict[str, int]]] = {
     },
 }
 """The inputs of each operator that are weights. Other constants stay frozen, except for `_added_bias`."""
+_EXPONENTIALS: Final = ("EXP", "LOGISTIC", "SOFTMAX")
+"""A logarithm after one of these is part of an activation, such as softplus."""
 _UNIFORM_PEAK: Final = 1.85
 """The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
 
@@ -98,6 +100,20 @@ def find_layers(network: Network) -> list[Layer]:
         if weights:
             layers.append(Layer(nodes=nodes, weights=weights))
     return layers
+
+
+def without_front_end(network: Network, layers: Sequence[Layer]) -> list[Layer]:
+    """Return the layers without those that compute a log spectrogram for the others.
+
+    A Fourier transform and a mel filter bank look like layers. Once a filter is negative, its logarithm is NaN.
+    """
+    outputs = {layer.nodes[0].outputs[0] for layer in layers}
+    front_end: set[int] = set()
+    for node in reversed(network.nodes):
+        is_inner_log = node.kind == "LOG" and not outputs.isdisjoint(network.following(node.outputs))
+        if is_inner_log or (node.kind not in _EXPONENTIALS and not front_end.isdisjoint(node.outputs)):
+            front_end.update(node.inputs)
+    return [layer for layer in layers if layer.nodes[0].outputs[0] not in front_end]
 
 
 def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]]) -> int:

@@ -24,8 +24,8 @@ class ImportOptions:
             normalization. None if there are none.
         rehearse: whether the examples go into the trainable file, so that devices rehearse them.
         nearby_labels: a label file that names the classes if nothing else does, or None.
-        last_layers: how many layers at the end learn; 0 for all. For an object detector, it counts in each branch,
-            and 0 selects its family's default.
+        last_layers: how many layers at the end learn; 0 for all, or for one with ``add_classes``. For an object
+            detector, it counts in each branch, and 0 selects its family's default.
         train_classes: the classes of an object detector that learn, by name or number.
         classes: the number of classes of a new head; 0 to keep the head.
         add_classes: the number of classes to append to the head, whose weights stay.

@@ -26,7 +26,7 @@ _MIN_EXAMPLES: Final = 16
 _MIN_PICTURES: Final = 10
 """For an object detector. Only 13 pictures of 640 x 640 pixels fit."""
 _HELD_OUT: Final = 0.2
-_UNLIKELY: Final = -10.0
+_UNLIKELY_LOGIT: Final = -10.0
 
 
 def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: Network) -> BuiltModel:
@@ -81,10 +81,9 @@ def _logits(built: BuiltModel, examples: Dataset, held_out: int, data: bytes, ne
     logits = np.reshape(scores, (len(examples), *end.output.shape))
     if not np.isfinite(logits).all():
         raise ConfigError("its output has NaN or infinity for some of the examples. Check their range")
-    # The original never answers with an added class.
-    lowest = np.minimum(logits.min(axis=-1, keepdims=True), _UNLIKELY)
-    added = lowest.repeat(card.output.shape[-1] - logits.shape[-1], axis=-1)
-    y: Array = np.concatenate([logits, added], axis=-1, dtype=np.float32)
+    y: Array = logits.astype(np.float32)
+    if card.added_classes:
+        y[..., -card.added_classes :] = np.minimum(y.min(axis=-1, keepdims=True), _UNLIKELY_LOGIT)
     # Rounding alone can change a third of a quantized file's answers. Against its float32 copy, only training counts.
     with Model(built.data, card) as model:
         first = model.infer(examples.batch(np.arange(len(examples))[-held_out:])[0], chunk=1)

@@ -273,6 +273,9 @@ class Targets:
         assert self._output is not None
         shape = self._output.target_shape or ()
         several = self._output.task is Task.MULTI_LABEL
+        if several and y.ndim == 1 and y.dtype.kind == "U":
+            # A class name, such as that of a directory, is the example's only label.
+            y = (self._look_up_classes(y, where)[:, None] == np.arange(self._classes)).view(np.int8)
         found = reshape_examples(check_finite(y, f"{where}: y"), shape)
         if found is None:
             message = f"{where}: each example has labels of shape {y.shape[1:]}, but the model"

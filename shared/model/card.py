@@ -110,6 +110,8 @@ class Input:
         mean, std: constants with which the file standardizes each position of the last axis; empty if it does not.
             A forecaster subtracts the window's last row instead of the mean.
         pixels: the values of black and white in a picture, if ``range`` and ``scaling`` do not give them.
+        infers_pixels: whether ``pixels`` comes from an imported file, and not from the user.
+        quantized_range: the values that an imported 8-bit input for pictures can hold; else empty.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -122,6 +124,8 @@ class Input:
     mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     pixels: Pixels | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
+    infers_pixels: bool = field(default=False, metadata=codec.SPARSE)
+    quantized_range: Annotated[tuple[float, ...], Length(0, 2)] = field(default=(), metadata=codec.SPARSE)
 
     @property
     def pixel_rule(self) -> Pixels | None:
@@ -346,6 +350,7 @@ class ModelCard:
         series: the timed readings that make up its input, or None.
         features: the outputs of its frozen base, if devices cache them.
         is_pretrained: whether an import has kept a trained head. For other models, only the weights show that.
+        added_classes: how many of the last classes the import has added to that head.
         origin: the ordinary file that applications get, with the trained weights; None if they get this file.
         rehearsal: the examples in the file that devices rehearse, or None.
         metrics: those that the model was compiled with, except its own. Rounds report them by default.
@@ -372,6 +377,7 @@ class ModelCard:
     series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     features: Features | None = field(default=None, metadata=codec.SPARSE)
     is_pretrained: bool = field(default=False, metadata=codec.SPARSE)
+    added_classes: Annotated[int, Range(0, 65_536)] = field(default=0, metadata=codec.SPARSE)
     origin: Origin | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     rehearsal: Rehearsal | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.metric import Metric
 
-LIKELY_CAUSES: Final = (
-    "The likely causes are a wrong pixel range (--input-range), a wrong class order (--label-file), or an application "
-    "that crops, uses BGR or computes features (data.processing)"
-)
+_MIN_CLIP_SAMPLES: Final = 4000
+"""Half a second of telephone audio."""
 _MIN_MARGIN: Final = 0.03
 """With many classes, a few lucky answers are already several times the chance."""
 
@@ -23,6 +22,28 @@ def has_trained_head(file: bytes, card: ModelCard) -> bool:
     if not (card.signatures and is_classifier and (card.is_imported or takes_pictures)):
         return False
     return not is_untrained(file, card)
+
+
+def tags_sound(card: ModelCard) -> bool:
+    """Return whether a model is a trained one that gives a clip several labels, as YAMNet does."""
+    return card.is_pretrained and _takes_sound(card) and len(card.outputs) == 1 and card.task is Task.MULTI_LABEL
+
+
+def likely_causes(card: ModelCard) -> str:
+    """Return why a trained model may have a low score on the user's data."""
+    if _takes_sound(card):
+        return (
+            "For sound, the likely causes are a wrong sample rate or a wrong class order (--label-file). FleetFed does "
+            "not resample, so convert the recordings to the model's rate, such as 16 kHz for YAMNet"
+        )
+    return (
+        "The likely causes are a wrong pixel range (--input-range), a wrong class order (--label-file), or an "
+        "application that crops, uses BGR or computes features (data.processing)"
+    )
+
+
+def _takes_sound(card: ModelCard) -> bool:
+    return len(card.inputs) == 1 and math.prod(card.inputs[0].shape) == max(card.inputs[0].shape) >= _MIN_CLIP_SAMPLES
 
 
 def is_near_chance(accuracy: float, chance: float) -> bool:

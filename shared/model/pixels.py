@@ -18,6 +18,7 @@ _CHANNELS: Final = (1, 3, 4)
 _SMALLEST_GRAY: Final = 8
 """An input without a channel axis is a picture if both sides are this long. Sensor windows have fewer channels."""
 _LARGEST: Final = 1e9
+_MIN_UNCLIPPED_FRACTION: Final = 0.6
 
 
 class PictureShape(NamedTuple):
@@ -70,6 +71,13 @@ class Pixels:
         if picture is None or len(self.black) != len(self.white) or len(self.black) not in (0, 1, picture.channels):
             return False
         return all(-_LARGEST < low < high < _LARGEST for low, high in zip(self.black, self.white, strict=True))
+
+    def is_clipped_by(self, limits: tuple[float, ...]) -> bool:
+        """Return whether much of the range lies outside an input's quantized range, which may be empty for none."""
+        if not limits:
+            return False
+        black, white = self.range
+        return min(limits[-1], white) - max(limits[0], black) < _MIN_UNCLIPPED_FRACTION * (white - black)
 
     def apply(self, pictures: NDArray[np.uint8], shape: tuple[int, ...]) -> NDArray[np.float32]:
         """Return the float32 input for one picture of the input's ``shape``, or for a batch of shape (n, *shape)."""

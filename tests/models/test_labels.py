@@ -16,6 +16,7 @@ from fleetfed.shared.model.untrained import is_untrained
 
 NAMES = "nut", "hex bolt", "washer"
 TEXT = "\n".join(NAMES)
+LITERAL = repr({"imgsz": [192, 192], "names": dict(enumerate(NAMES))})
 
 
 @pytest.mark.parametrize(
@@ -58,6 +59,7 @@ def test_any_content_gives_short_printable_names_or_a_value_error(content) -> No
         ({"labels_de.txt": "a\nb\nc", "en.txt": TEXT}, "en.txt", NAMES),
         ({"metadata.json": '{"names": {"1": "hex bolt", "0": "nut", "2": "washer"}}'}, "", NAMES),
         ({"labels_de.txt": "a\nb\nc", "labels_en.txt": TEXT}, "", ()),
+        ({"temp_meta.txt": LITERAL}, "", NAMES),
         ({"labels.txt": "a\nb"}, "", ()),
         ({"labels.txt": TEXT}, "missing.txt", ()),
     ],
@@ -126,3 +128,20 @@ def test_trained_head_with_a_constant_bias_counts_as_trained() -> None:
 def test_numbered_file_with_a_few_gaps_keeps_each_number() -> None:
     names = parse_labels("\n".join(f"{number}  kind{number}" for number in range(20) if number != 11).encode())
     assert names[10:13] == ("kind10", "???", "kind12")
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["[" * 30_000, "-" * 60_000 + "1", "1+" * 30_000 + "1", "9" * 60_000, "{[]: 1}", "open('x')", f"'{'a' * 70_000}'"],
+    ids=range(7),
+)
+def test_hostile_python_literal_is_a_value_error(value) -> None:
+    with pytest.raises(ValueError, match=r"Python literal|more than"):
+        packed_labels(packed(b"", {"temp_meta.txt": f"{{'names': {value}}}"}), 3)
+
+
+@given(st.integers(2, len(LITERAL)), st.integers(0, 9), st.text("{}[]()'\":,\\-+.01jbx \n\x00é"))
+def test_mutated_python_literal_gives_printable_names_or_a_value_error(start, removed, inserted) -> None:
+    file = packed(b"", {"temp_meta.txt": LITERAL[:start] + inserted + LITERAL[start + removed :]})
+    with suppress(ValueError):
+        assert all(name.isprintable() for name in packed_labels(file, 3))

@@ -61,6 +61,13 @@ def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_
     assert not (tmp_path / "fleet").exists()
 
 
+def test_examples_of_an_added_class_do_not_count_as_a_low_score(capsys) -> None:
+    x, y = digit_pictures(0, 100)
+    y[10:] = 10
+    fleetfed.simulate(model(add_classes=1), [(x, y)] * 2, 1)
+    assert "100.0% on 20 of your examples" in capsys.readouterr().out
+
+
 def test_data_that_lacks_classes_gives_a_warning() -> None:
     x, y = digit_pictures(0, 80)
     with pytest.warns(UserWarning, match=r"lacks 2 of the model's classes \(eight = 8, nine = 9\).*--rehearse"):

@@ -32,7 +32,7 @@ from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, FilePart, MetricReport, PublishedVersion, VersionDetails, VersionPage
 from fleetfed.shared.data.rehearsal import agreement_warnings
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
-from fleetfed.shared.model.chance import LIKELY_CAUSES, is_near_chance
+from fleetfed.shared.model.chance import is_near_chance, likely_causes
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.metric import CHANCE, Metric, Score
@@ -81,9 +81,13 @@ class ModelCommands:
         score = Score.of(start.metrics, Metric.ACCURACY)
         if score is None or not is_near_chance(score.value, start.metrics[CHANCE]):
             return ""
+        try:
+            causes = likely_causes(self.versions.card(start))
+        except (ConfigError, StorageError) as error:
+            causes = f"Its card cannot be read: {error}"
         return (
             f"version {start.version} is trained, but scored near chance on the fleet's data, so later versions may be "
-            f"wrong in applications. {LIKELY_CAUSES}. Check it with `fleetfed model check FILE --data PATH`"
+            f"wrong in applications. {causes}. Check it with `fleetfed model check FILE --data PATH`"
         )
 
     def metrics(self, command: commands.ShowMetrics) -> MetricReport:

@@ -192,7 +192,7 @@ class Versions:
         """
         self.check_card(publishable_card(source.encoded_card).ref, source.card.name)
         record = self._whole(source, self.latest_number, now)
-        if has_trained_head(source.file, source.card):
+        if has_trained_head(source.file, source.card) and not source.card.added_classes:
             record = replace(record, metrics=record.metrics | {CHANCE: 1 / source.card.classes})
         return self._with_patch(record, source.patch)
 

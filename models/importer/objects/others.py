@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.models.importer.interface import last_operator
 from fleetfed.models.importer.network import Network
 from fleetfed.shared.model.pixels import picture_shape
 
@@ -11,6 +12,11 @@ _MIN_CANDIDATES: Final = 80
 """YOLOv8 has 84 candidate boxes for a picture of 64 x 64 pixels."""
 _SMALLEST_CELL: Final = 18
 """A cell of YOLOv3 has three anchors, each with a box, a confidence and at least one class."""
+_DETECTION_VALUES: Final = 6
+"""A box, a confidence and a class."""
+_FOMO_CELL_PIXELS: Final = 8
+_YOLO_CELL_PIXELS: Final = (8, 16, 32)
+_YOLO_ANCHORS: Final = (3, 5)
 
 
 def name_object_detector(network: Network) -> str:
@@ -24,6 +30,8 @@ def name_object_detector(network: Network) -> str:
     if not any(len(shape) == 3 and picture_shape(shape) for shape in inputs):
         return ""
     outputs = [network.tensors[each].shape for each in network.outputs.values()]
+    if "TOPK_V2" in kinds and any(_is_list(shape) and shape[-1] == _DETECTION_VALUES for shape in outputs):
+        return "YOLO26 or YOLOv10, which returns its best boxes"
     for count in _joined_candidates(network):
         having = [shape for shape in outputs if _is_list(shape) and count in shape]
         if having:
@@ -32,6 +40,24 @@ def name_object_detector(network: Network) -> str:
     if len(grids) > 1 and len({shape[3] for shape in grids}) == 1:
         return "YOLO, with one output for each grid"
     return ""
+
+
+def name_grid_detector(network: Network) -> str:
+    """Return the kind of object detector that a network with one coarse grid as its output resembles, if any."""
+    if len(network.inputs) != 1 or len(network.outputs) != 1:
+        return ""
+    (picture,) = (network.tensors[number].shape for number in network.inputs.values())
+    (output,) = network.outputs.values()
+    grid = network.tensors[output].shape
+    last = last_operator(network, output)
+    if last is None or len(picture) != 4 or len(grid) != 4 or min(grid[1:3]) < 2 or not picture_shape(picture[1:]):
+        return ""
+    cell_pixels = picture[1] / grid[1]
+    if last.kind == "SOFTMAX" and cell_pixels == _FOMO_CELL_PIXELS:
+        return "FOMO"
+    has_anchors = any(grid[3] % anchors == 0 and grid[3] >= anchors * _DETECTION_VALUES for anchors in _YOLO_ANCHORS)
+    is_linear = last.kind == "CONV_2D" and not last.options.get("fusedActivationFunction")
+    return "YOLO with one grid" if is_linear and has_anchors and cell_pixels in _YOLO_CELL_PIXELS else ""
 
 
 def _joined_candidates(network: Network) -> list[int]:

@@ -78,7 +78,7 @@ def test_failed_write_back_keeps_the_release_and_names_the_cause(device, built) 
 
 
 def test_model_with_a_new_head_is_released_as_the_trainable_file(tmp_path) -> None:
-    built, device = imported(ORIGINAL, add_classes=1), ReleaseHarness(tmp_path)
+    built, device = imported(ORIGINAL, classes=3), ReleaseHarness(tmp_path)
     device.offer(1, built.data, built.card)
     assert released(device) == built.data
     assert any("get the trainable float32 file" in note for note in built.notes)

@@ -1,4 +1,3 @@
-import numpy as np
 import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron
 from fleetfed_testing.small_graphs import append, numbers
@@ -7,7 +6,6 @@ import fleetfed
 from fleetfed.models.export.graph import Operator
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 
@@ -20,15 +18,6 @@ def test_new_head_learns_other_classes_with_default_settings(last_layers: int) -
     devices = [(x[at::2], y[at::2] % 2) for at in range(2)]
     run = fleetfed.simulate(Run(model=built.data, card=built.card), devices, 4, workers=1, progress=False)
     assert run.evaluate(test, labels % 2)["accuracy"] > 0.85
-
-
-def test_added_classes_change_no_answer() -> None:
-    old, new, (x, _) = imported(ORIGINAL), imported(ORIGINAL, add_classes=2), digits(600, 700, shift=1)
-    scores = Model(new.data, new.card).infer(x)
-    assert scores.shape == (100, 12)
-    kept = scores[:, :10] / scores[:, :10].sum(1, keepdims=True)
-    assert kept == pytest.approx(Model(old.data, old.card).infer(x), abs=1e-4)
-    assert np.all(scores.argmax(1) < 10)
 
 
 def test_network_that_ends_in_features_gets_a_dense_layer_after_them() -> None:

@@ -27,7 +27,7 @@ def fed(directory, file, **options):
         ({"limits": (-128, 127)}, PICTURE - 128.0),
         ({"limits": (0, 251)}, PICTURE),
         ({"limits": (0, 255), "takes_float": True}, PICTURE),
-        ({"limits": (-2.118, 2.64)}, STANDARDIZED),
+        ({"limits": (-2.118, 2.64), "metadata": metadata_with(MEAN, STD)}, STANDARDIZED),
         ({"metadata": metadata_with([127.5], [127.5])}, PICTURE / 127.5 - 1),
         ({"metadata": metadata_with([127], [128]), "limits": (-1.65, 1.56)}, (PICTURE - 127.0) / 128),
         ({"metadata": metadata_with(MEAN, [1])}, PICTURE - np.array(MEAN)),
@@ -44,7 +44,7 @@ def test_pictures_get_the_range_that_the_file_gives(tmp_path, file, expected) ->
     [
         {},
         {"limits": (0, 0.7)},
-        {"limits": (-2, 2.4)},
+        {"limits": (-2.118, 2.64)},
         {"limits": (0, 0.8), "metadata": metadata_with([0], [1])},
         {"limits": (-123.7, 140)},
         {"limits": (0, 255), "metadata": metadata_with([127.5], [127.5])},

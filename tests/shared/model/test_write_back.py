@@ -99,7 +99,7 @@ def test_float_file_gets_exactly_the_trained_weights() -> None:
 
 
 def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() -> None:
-    built, widened, keras = imported(ORIGINAL), imported(ORIGINAL, add_classes=1), zoo.load("digits")
+    built, widened, keras = imported(ORIGINAL), imported(ORIGINAL, classes=11), zoo.load("digits")
     with pytest.raises(ConfigError, match="Use the file that was imported"):
         Run(model=built.data, card=built.card).to_tflite(__file__)
     with pytest.raises(ConfigError, match="has a new head"):

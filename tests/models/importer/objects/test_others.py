@@ -42,3 +42,22 @@ def test_one_output_per_grid_is_rejected_as_yolo() -> None:
 def test_known_custom_operator_is_rejected_by_what_it_means(operator, message) -> None:
     with pytest.raises(ConfigError, match=message):
         imported(with_custom_operator(perceptron(5, 3), operator))
+
+
+@pytest.mark.parametrize(("cell", "channels", "name"), [(8, 3, "FOMO"), (32, 125, "YOLO with one grid")])
+def test_one_coarse_grid_is_rejected_by_name_unless_the_user_gives_an_objective(cell, channels, name) -> None:
+    write, shape = Writer(1, 64, 64, 3), (1, 64 // cell, 64 // cell, channels)
+    weights = numbers(channels, 1, 1, 3), numbers(channels)
+    grid = write("CONV_2D", 0, *weights, shape=shape, options="Conv2D", strideW=cell, strideH=cell)
+    if name == "FOMO":
+        write("SOFTMAX", grid, shape=shape, options="Softmax", beta=1.0)
+    with pytest.raises(ConfigError, match=rf"object detector \({name}\)"):
+        imported(write.graph)
+    assert imported(write.graph, objective="classification").card.classes == channels
+
+
+def test_list_of_the_best_boxes_is_rejected_as_yolo26() -> None:
+    write, grids = pyramid(18)
+    write("TOPK_V2", grids[0], np.int32(6), shape=(1, 100, 6))
+    with pytest.raises(ConfigError, match=r"object detector \(YOLO26"):
+        imported(write.graph)

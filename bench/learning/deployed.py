@@ -1,0 +1,81 @@
+"""Is a trained file better than the original in its application? One row for each pair of a real file and real data.
+
+Five devices train on raw directories with default settings. A plain runtime then runs the original and the last
+version's written-back file, with the application's own preprocessing and threshold. No release gate protects a row.
+
+- right, false, of: the answers of the trained classes on test data, and the number of their labels.
+- F1, AP50: the scores of those answers. Only object detectors have an AP50.
+- others: right and false answers of the other classes. Without labels for them, the original's answers count as right.
+
+DIRECTORY has ``cameras/``, ``deployed/``, ``mlperf-tiny/`` and ``cifar10-sample.npz``.
+
+    python -m bench.learning.deployed DIRECTORY
+    python -m bench.learning.deployed DIRECTORY --rows 'resnet/*' --seeds 1
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+import warnings
+from collections.abc import Callable
+from fnmatch import fnmatch
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+import fleetfed
+from bench.support.deployed_jobs import SSD, YOLO, Answers, Job, added_class, detector, sound
+
+ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
+    "yolo/trucks": partial(detector, family=YOLO, pictures="trucks", label=7),
+    "yolo/cones": partial(detector, family=YOLO, pictures="cones", label=70),
+    "yolo/thermal": partial(detector, family=YOLO, pictures="thermal", label=0),
+    "ssd/trucks": partial(detector, family=SSD, pictures="trucks", label=7),
+    "ssd/cones": partial(detector, family=SSD, pictures="cones", label=79),
+    "ssd/thermal": partial(detector, family=SSD, pictures="thermal", label=0),
+    "resnet/added-cone": partial(added_class, rehearses=False),
+    "resnet/added-cone-rehearsed": partial(added_class, rehearses=True),
+    "yamnet/sounds": sound,
+}
+"""Cones take the place of the toaster."""
+
+
+def show(name: str, answers: Answers) -> None:
+    ap50 = "" if np.isnan(answers.ap50) else f"{answers.ap50:.2f}"
+    print(
+        f"  {name:<10}{answers.right:7.1f}{answers.false:7.1f}{answers.labels:6.0f}{answers.f1:6.2f}{ap50:>6}"
+        f"{answers.others_right:15.1f}{answers.others_false:7.1f}",
+        flush=True,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--rows", nargs="+", default=["*"], help=f"patterns that select from: {', '.join(ROWS)}")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    options = parser.parse_args()
+    names = [name for name in ROWS if any(fnmatch(name, pattern) for pattern in options.rows)]
+    if not names:
+        parser.error("--rows matches no row. See --help for their names")
+    warnings.filterwarnings("ignore", "the data lacks|.* was imported")
+    print(f"{'':<12}  right  false    of    F1  AP50  others: right  false")
+    for name in names:
+        print(name)
+        with tempfile.TemporaryDirectory(prefix="fleetfed-deployed-") as directory:
+            job = ROWS[name](options.directory, Path(directory))
+            show("original", job.judge(job.file.read_bytes()))
+            start = fleetfed.build(job.file, **job.options)
+            results = []
+            for seed in options.seeds:
+                run = fleetfed.simulate(start, job.fleet, job.rounds, seed=seed, workers=1, progress=False)
+                results.append(job.judge(run.to_tflite()))
+                show(f"seed {seed}", results[-1])
+            show("mean", Answers(*np.mean(results, axis=0)))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""Score an imported model with each usual pixel range, to notice that its card has the wrong one.
+
+Quantization shows how a file was calibrated, which may differ from what its application feeds.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import numpy as np
+
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.chance import is_near_chance
+from fleetfed.shared.model.detection_scores import match, measure_matches
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.pixels import USUAL, ask_for_range
+from fleetfed.shared.model.scores import answers_of
+from fleetfed.shared.wire.metric import AP50
+
+_MIN_PICTURES: Final = 10
+_MAX_PICTURES: Final = 100
+_MIN_SCORE_GAIN: Final = 0.1
+_MIN_STANDARD_ERRORS: Final = 2.5
+"""Four other ranges compete, so two standard errors would be reached by chance too often."""
+
+
+class PixelTrial:
+    """Collects labeled pictures for a classifier or an object detector, and compares the ranges on them."""
+
+    def __init__(self, model: Model | OrdinaryModel) -> None:
+        self._model = model
+        self._card = model.card
+        self._examples: list[tuple[Array, Array]] = []
+
+    def add(self, data: Dataset, index: int) -> None:
+        """Keep an example, if it holds the bytes of a picture for an imported model."""
+        if self._card.is_imported and len(self._card.inputs) == 1 and data.pixels:
+            example = data.take(np.array([index]))
+            self._examples.append((example.x, part_of(example.y, self._card.output.name)))
+
+    def better_range(self) -> str:
+        """Return which usual range is clearly better than the model's, with the remedy; or an empty string."""
+        described = self._card.inputs[0]
+        own = described.pixel_rule
+        if own is None or len(self._examples) < _MIN_PICTURES:
+            return ""
+        examples = self._examples[:: math.ceil(len(self._examples) / _MAX_PICTURES)]
+        targets = np.concatenate([target for _, target in examples])
+        weights = self._weights(targets)
+        if weights is None:
+            return ""
+        scores = {
+            pixels: np.array([self._score(pixels.apply(x, described.shape), y) for x, y in examples])
+            for pixels in dict.fromkeys((own, *USUAL))
+            if pixels == own or (pixels.fits(described.shape) and not pixels.is_clipped_by(described.quantized_range))
+        }
+        best = max(scores, key=lambda pixels: float(weights @ scores[pixels]))
+        gains = scores[best] - scores[own]
+        gain = weights @ gains
+        standard_error = float(np.linalg.norm(weights * (gains - gain)))
+        if gain <= max(_MIN_SCORE_GAIN, _MIN_STANDARD_ERRORS * standard_error):
+            return ""
+        if not self._card.objects and is_near_chance(float(weights @ scores[best]), 1 / len(np.unique(targets))):
+            return ""
+        metric = "mean AP50 per picture" if self._card.objects else "balanced accuracy"
+        return (
+            f"the pixel range of model {self._card.name} may be wrong. On {len(examples)} of your "
+            f"pictures, its {metric} is {weights @ scores[own]:.2f} with {own}, but {weights @ scores[best]:.2f} with "
+            f"{best} ({USUAL[best]}). {ask_for_range(described.shape)}. Start from the original file"
+        )
+
+    def _weights(self, targets: Array) -> Array | None:
+        """Return each picture's weight in the mean score, or None if these labels cannot tell the ranges apart."""
+        if self._card.objects:
+            return np.full(len(targets), 1 / len(targets))
+        # A wrong range tends to give a constant answer, which must not win because its class is frequent.
+        _, classes, counts = np.unique(targets, return_inverse=True, return_counts=True)
+        return 1 / (len(counts) * counts[classes]) if len(counts) > 1 else None
+
+    def _score(self, x: Array, y: Array) -> float:
+        outputs = part_of(self._model.infer(x), self._card.output.name)
+        if objects := self._card.objects:
+            return measure_matches(match(outputs, y, objects), objects).values.get(AP50, 0.0)
+        return float(answers_of(self._card.output, outputs)[0] == y[0])
