@@ -26,7 +26,7 @@ _BOUNDED_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 _ULTRALYTICS: Final = ("metadata.json", "temp_meta.txt")
 """Older exports have the second file, which holds a Python literal."""
 _MAX_LITERAL_BYTES: Final = 1 << 16
-"""Python's parser needs several hundred times the size of its input. ImageNet's names take 22 kB."""
+"""Python's parser needs far more memory than the size of its input."""
 
 
 def given_names(class_names: Sequence[str], label_file: str | Path | None) -> tuple[str, ...]:

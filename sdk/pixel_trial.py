@@ -41,7 +41,7 @@ class PixelTrial:
             example = data.take(np.array([index]))
             self._examples.append((example.x, part_of(example.y, self._card.output.name)))
 
-    def better_range(self) -> str:
+    def find_problem(self) -> str:
         """Return which usual range is clearly better than the model's, with the remedy; or an empty string."""
         described = self._card.inputs[0]
         own = described.pixel_rule

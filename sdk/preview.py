@@ -53,7 +53,7 @@ class Preview:
         lines: the pixel range, the resizing, the classes and the first score, as sentences.
         warnings: what training on this data can damage.
         accuracy: that of a trained head, from 0 to 1; None for other models.
-        guessing: why training should not start, or an empty string.
+        stop_reason: why training should not start, or an empty string.
         notes: what reading the data has skipped or found odd. Devices report that too.
         samples: a few pictures of an object detector, with their labels and detections.
     """
@@ -61,14 +61,16 @@ class Preview:
     lines: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     accuracy: float | None = None
-    guessing: str = ""
+    stop_reason: str = ""
     notes: list[str] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
 
     def check(self, *, allow_low_score: bool) -> None:
         """Raise `ConfigError` if the model seems to get the wrong input, unless that is allowed."""
-        if self.guessing and not allow_low_score:
-            raise ConfigError(f"{self.guessing}. To continue anyway, pass --allow-low-score (`allow_low_score=True`)")
+        if self.stop_reason and not allow_low_score:
+            raise ConfigError(
+                f"{self.stop_reason}. To continue anyway, pass --allow-low-score (`allow_low_score=True`)"
+            )
 
 
 def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> Preview:
@@ -179,13 +181,13 @@ def _preview_objects(
 
 def _with_trial(seen: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
     """Stop if another pixel range is clearly better than an inferred one. Only warn if the user has stated it."""
-    problem = trial.better_range()
+    problem = trial.find_problem()
     if not problem:
         return seen
-    if seen.guessing:
-        return replace(seen, guessing=f"{seen.guessing}. In particular, {problem}")
+    if seen.stop_reason:
+        return replace(seen, stop_reason=f"{seen.stop_reason}. In particular, {problem}")
     if card.inputs[0].infers_pixels:
-        return replace(seen, guessing=problem)
+        return replace(seen, stop_reason=problem)
     return replace(seen, warnings=[*seen.warnings, problem])
 
 
@@ -249,7 +251,7 @@ def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
         guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {likely_causes(card)}"
     lines = [f"Before training, the model scores {score}."]
-    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, guessing=guessing)
+    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, stop_reason=guessing)
 
 
 def _ignores_input(labels: Array, answers: Array) -> bool:

@@ -31,7 +31,7 @@ def test_inferred_range_stops_the_preview_if_another_is_clearly_better(tmp_path)
 
 def test_stated_range_gets_only_a_warning(tmp_path) -> None:
     seen = previewed(tmp_path, [0, 1, 2, 3], quantized_from=-1, input_range=(-1, 1))
-    assert not seen.guessing
+    assert not seen.stop_reason
     assert "but 1.00 with 0 to 1" in seen.warnings[0]
 
 
