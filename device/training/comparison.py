@@ -94,8 +94,7 @@ def _balanced_accuracy(trainer: Trainer, task: TrainingTask) -> float:
     values = count_holdout(trainer, for_scoring(task), query)
     if not values:
         raise cannot_compare("predict_holdout() failed")
-    recalls = measure(Counts(query, np.array(values))).per_class[Metric.RECALL]
-    return float(np.mean([recall for recall in recalls if recall is not None]))
+    return measure(Counts(query, np.array(values))).balanced_accuracy
 
 
 def cannot_compare(problem: str) -> TrainingDeclinedError:

@@ -35,6 +35,11 @@ class Measurement:
     matrix: tuple[tuple[float, ...], ...] = ()
     noise: float = 0.0
 
+    @property
+    def balanced_accuracy(self) -> float:
+        """The mean recall of a classifier over the classes that occur."""
+        return float(np.mean([recall for recall in self.per_class[Metric.RECALL] if recall is not None]))
+
     def by_class(self, names: Sequence[str]) -> dict[str, dict[str, float | None]]:
         """Return `per_class` as a row for each class, under its name, or its index if there are no names."""
         rows = [dict(zip(self.per_class, row, strict=True)) for row in zip(*self.per_class.values(), strict=True)]

@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
+from fleetfed.shared.wire.metric import BALANCED_ACCURACY, UNCONFIRMED, Metric, Score
 
 _log = logging.getLogger(__name__)
 
@@ -97,14 +97,10 @@ class GateObserver(Observer):
     def _decide(self, candidate: VersionRecord, scores: PairedScores | None, result: ClosedRound) -> Decision:
         log = self.registry.releases
         flaw = self.registry.guessing(candidate)
-        if not flaw and scores is None:
-            # Early stopping may choose an older version than the guard has just judged.
-            if result.is_low and candidate.version >= result.plan.model_version:
-                flaw = "it scores far worse than the versions before it"
-            elif result.config.privacy is None and any(earlier.scores for earlier in log.rejected):
-                # An outage must not overrule the gate. The block ends when the last compared candidate leaves the log.
-                rejection = "it was not compared, and the last comparison favored the release (this block expires)"
-                return Decision(version=candidate.version, rejection=rejection)
+        # Early stopping may choose an older version than the guard has just judged.
+        is_low = result.is_low and candidate.version >= result.plan.model_version
+        if not flaw and scores is None and is_low:
+            flaw = "it scores far worse than the versions before it"
         return decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
 
     def record(self, result: ClosedRound) -> Findings:
@@ -209,10 +205,12 @@ class GateObserver(Observer):
         self._metrics_of = {release.sha256: released, candidate.sha256: candidate.metrics}
         if monitor not in released:
             return None
+        is_balanced = monitor is Metric.ACCURACY and BALANCED_ACCURACY in released.keys() & candidate.metrics.keys()
+        name = BALANCED_ACCURACY if is_balanced else monitor
         scores = PairedScores(
             metric=monitor,
-            candidate=candidate.metrics[monitor],
-            release=released[monitor],
+            candidate=candidate.metrics[name],
+            release=released[name],
             release_version=release.version,
             held_out=False,
         )

@@ -39,6 +39,11 @@ class PairedScores:
         return worse_by(self.release, self.candidate, self.metric)
 
     @property
+    def is_far_better(self) -> bool:
+        """Whether the release would be unusable as a successor of the candidate."""
+        return worse_by(self.candidate, self.release, self.metric) > LARGE_FALL
+
+    @property
     def is_finite(self) -> bool:
         """Whether both scores are finite."""
         return math.isfinite(self.candidate) and math.isfinite(self.release)

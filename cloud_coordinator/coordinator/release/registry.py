@@ -137,6 +137,11 @@ class ModelRegistry:
         is_of_round = version is not None and version.origin is Origin.ROUND
         if not is_of_round and is_untrained(*self.unpack(record.release)):
             return "is untrained"
+        # One device may have falsified its scores. A later comparison with the active release overrules them.
+        active = self.releases.active
+        later = active.decision.scores if active and active.decision else None
+        if later and later.release_version == record.release.version and not later.is_far_better:
+            return ""
         if record.decision is not None and record.decision.is_unusable:
             return f"is unusable: {record.decision.rejection}"
         guessing = "" if version is None else self.guessing(version)

@@ -37,7 +37,7 @@ from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
-from fleetfed.shared.wire.metric import IN_PERCENT, Metric
+from fleetfed.shared.wire.metric import BALANCED_ACCURACY, IN_PERCENT, Metric
 
 _log = logging.getLogger(__name__)
 
@@ -202,6 +202,8 @@ def validate(evaluator: AnyEvaluator, file: bytes, card: ModelCard, *, count: bo
     own = {str(name): value for name, value in evaluator.evaluate(file, card).items()}
     counts = evaluator.count(file, card) if count and isinstance(evaluator, Evaluator) else None
     counted = Measurement() if counts is None else measure(counts)
+    if card.names_faults and counted.per_class:
+        own[BALANCED_ACCURACY] = counted.balanced_accuracy
     if card.has_error_in_percent and isinstance(evaluator, Evaluator):
         own[IN_PERCENT] = 1.0
     return replace(counted, values=own | {name: value for name, value in counted.values.items() if name not in own})

@@ -44,7 +44,7 @@ from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
-from fleetfed.shared.wire.metric import AP50, CHANCE, COUNTED, Metric
+from fleetfed.shared.wire.metric import AP50, BALANCED_ACCURACY, CHANCE, COUNTED, Metric
 
 _log = logging.getLogger(__name__)
 
@@ -542,4 +542,4 @@ def manifest_of(
 
 def _is_from_class_counts(name: str) -> bool:
     """Return whether a metric follows from class counts. Every device downloads the manifest, and none needs these."""
-    return name.removeprefix("holdout_") in (*COUNTED, AP50, Metric.ACCURACY.of_baseline)
+    return name.removeprefix("holdout_") in (*COUNTED, AP50, BALANCED_ACCURACY, Metric.ACCURACY.of_baseline)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -297,22 +298,38 @@ async def test_one_aborted_round_does_not_open_the_gate(fleet: Fleet) -> None:
     assert named(fleet.world) == [1]
 
 
-async def test_an_outage_does_not_overrule_a_rejection(fleet: Fleet) -> None:
-    await score(fleet, 0.9, 0.8)
-    await abort_round(fleet)
-    await abort_round(fleet)
-    await score(fleet, 0.8)
-    assert named(fleet.world) == [1]
-
-
-@pytest.mark.long
-async def test_releases_resume_uncompared_ten_candidates_after_the_last_comparison(fleet: Fleet) -> None:
+async def test_releases_resume_with_a_warning_if_comparisons_end_after_a_rejection(fleet: Fleet) -> None:
     await score(fleet, 0.9, 0.88)
     fleet.sites[0].compares = False
-    await score(fleet, *[0.9] * 10)
-    assert "it was not compared" in await fleet.warnings()
     await score(fleet, 0.9)
-    assert named(fleet.world) == [13]
+    assert named(fleet.world) == [3]
+    assert "releases are not compared" in await fleet.warnings()
+
+
+@pytest.mark.parametrize("false_score", [0.2, 0.6])
+async def test_a_lie_that_has_stopped_does_not_prevent_a_rollback(unguarded: Fleet, false_score: float) -> None:
+    await score(unguarded, 0.9, 0.9, false_score)
+    await unguarded.world.ask(Command.RELEASE_PROMOTE, version=3)
+    await unguarded.rounds(2, holdout_score=0.9, comparison=Comparison(examples=10, candidate=0.9, release=0.9))
+    assert (await unguarded.world.ask(Command.RELEASE_ROLLBACK)).error == ""
+    assert named(unguarded.world) == [3]
+
+
+class RareFaultEvaluator(ScriptedEvaluator):
+    """The release never finds the fault. Each candidate finds it, at the price of some false alarms."""
+
+    def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
+        if hashlib.sha256(file).digest() == self.released():
+            return {"accuracy": 0.995, "balanced_accuracy": 0.5, "loss": self.loss}
+        return {"accuracy": 0.96, "balanced_accuracy": 0.9, "loss": self.loss}
+
+
+async def test_a_validation_set_releases_a_rare_fault_despite_a_lower_accuracy(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, RareFaultEvaluator())
+    await rounds(world, north, 1)
+    assert named(world) == [2]
+    await world.close()
 
 
 async def test_a_target_that_cannot_end_the_run_causes_no_comparison(tmp_path: Path) -> None:
