@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 _PUBLISH_TIMEOUT = 120.0
 _WEIGHTS: Final = (".npz", ".safetensors")
-_IMPORT_OPTIONS: Final = ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
@@ -70,8 +69,8 @@ _import_options = combined(
         "--last-layers",
         type=click.IntRange(1),
         metavar="N",
-        help="For a .tflite: train only the last N layers.  [default: all; 1 with --add-classes; 1 in each branch "
-        "of an SSD, and 2 of a YOLO]",
+        help="For a .tflite: train only the last N layers.  [default: all; 1 with --add-classes, and for an "
+        "object detector]",
     ),
     click.option(
         "--train-class",
@@ -79,6 +78,13 @@ _import_options = combined(
         multiple=True,
         metavar="CLASS",
         help="For an object detector: a class that the devices label, by name or number. Only these learn. Repeatable.",
+    ),
+    click.option(
+        "--threshold",
+        type=click.FloatRange(0, 1, min_open=True, max_open=True),
+        metavar="CONFIDENCE",
+        help="For an object detector: your application's confidence threshold, at which F1 is measured.  "
+        "[default: 0.25 for a YOLO, 0.5 for an SSD]",
     ),
     click.option(
         "--classes", type=click.IntRange(2), metavar="N", help="Number of classes. A .tflite gets a new head for them."
@@ -142,7 +148,9 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     show_default=True,
     help="Output directory.",
 )
-@click.option("--batch", type=click.IntRange(1, 4096), help="Batch size for training.  [default: 16, or 4 for a YOLO]")
+@click.option(
+    "--batch", type=click.IntRange(1, 4096), help="Batch size for training.  [default: 16, or 4 for an object detector]"
+)
 @click.option(
     "--name",
     default="",
@@ -296,12 +304,13 @@ def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
 
 def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
     from fleetfed.models.formats import reject_other_formats
+    from fleetfed.models.tflite_source import IMPORT_OPTIONS
 
     reject_other_formats(source)
-    if given.keys() & _IMPORT_OPTIONS:
+    if given.keys() & IMPORT_OPTIONS:
         raise click.UsageError(
-            "--examples, --rehearse, --last-layers, --train-class, --classes, --add-classes and --output-tensor "
-            "apply only to a .tflite file"
+            "--examples, --rehearse, --last-layers, --train-class, --threshold, --classes, --add-classes and "
+            "--output-tensor apply only to a .tflite file"
         )
     extras.require("model", "tensorflow", purpose=purpose)
 

@@ -65,19 +65,19 @@ async def _fetch(client: ControlClient, query: ListCosts, groups: Sequence[str])
 
 
 def _print_table(group: str, result: CostPage) -> None:
-    accuracy = result.metric == Metric.ACCURACY
+    in_points = result.metric in (Metric.ACCURACY, Metric.F1)
     columns = (group, "updates>", "up>", "down>", "device CPU>", "server CPU>", "training>", "Wh>")
-    gain = "points gained>" if accuracy else "error reduction>"
-    rows = [_cells(row, accuracy=accuracy) for row in (*result.rows, result.total)]
+    gain = "points gained>" if in_points else "error reduction>"
+    rows = [_cells(row, in_points=in_points) for row in (*result.rows, result.total)]
     output.table((*columns, f"{result.prices.currency}>", gain), rows, spare=("server CPU", "training", "updates"))
     print()
 
 
-def _cells(row: CostRow, *, accuracy: bool) -> tuple[object, ...]:
+def _cells(row: CostRow, *, in_points: bool) -> tuple[object, ...]:
     money = "-" if row.money is None else f"{row.money:,.4f}"
     if row.gain is None:
         gain = "-"
-    elif accuracy:
+    elif in_points:
         gain = f"{100 * row.gain:+.2f}"
     else:
         gain = f"{row.gain:+.4g}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel
 from fleetfed.models.assembly.names import valid_name
@@ -16,6 +16,18 @@ from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.write_back import original_of, write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
+
+IMPORT_OPTIONS: Final = (
+    "examples",
+    "rehearse",
+    "last_layers",
+    "train_classes",
+    "threshold",
+    "classes",
+    "add_classes",
+    "outputs",
+)
+"""The options of a build that apply only to a .tflite file."""
 
 
 def is_tflite(source: str | Path) -> bool:

@@ -42,6 +42,7 @@ def build(
     rehearse: bool = False,
     last_layers: int = 0,
     train_classes: Sequence[str | int] = (),
+    threshold: float | None = None,
     classes: int = 0,
     add_classes: int = 0,
     outputs: Sequence[str | int] = (),
@@ -53,7 +54,7 @@ def build(
 
     Args:
         model: A Keras model, the path of a .tflite, .keras or .h5 file, or ``"file.py:function"``.
-        batch: The batch size for training. It is fixed in the file. Defaults to 16, or to 4 for a YOLO.
+        batch: The batch size for training. It is fixed in the file. Defaults to 16, or to 4 for an object detector.
         name: The name of the model. Defaults to the Keras model's name.
         class_names: The name of each class, in order.
         label_file: A text file with these names, one per line. A .tflite may have its own.
@@ -78,9 +79,11 @@ def build(
             batch normalization.
         rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
             then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
-        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, to 1 with ``add_classes``,
-            or to 1 in each branch of an SSD, and 2 of a YOLO.
+        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, or to 1 with ``add_classes``
+            and for an object detector. From 2 on, an object detector's other classes change too.
         train_classes: For an object detector: the classes that the devices label, by name or number. Only these learn.
+        threshold: For an object detector: your application's confidence threshold, at which F1 is measured. Defaults
+            to 0.25 for a YOLO, and 0.5 for an SSD.
         classes: For a .tflite: the number of classes of a new head.
         add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.
         outputs: For a .tflite: the outputs or tensors to train up to, by name or number. Defaults to all outputs.
@@ -108,7 +111,7 @@ def build(
         reject_other_formats(str(model))
     if isinstance(model, str | Path) and tflite_source.is_tflite(model):
         return _import(Path(model), **options | {"outputs": _texts(outputs), "train_classes": _texts(train_classes)})
-    for key in ("examples", "rehearse", "last_layers", "train_classes", "classes", "add_classes", "outputs"):
+    for key in tflite_source.IMPORT_OPTIONS:
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
     if batch is None:

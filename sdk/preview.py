@@ -21,7 +21,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.boxes import SHOWN_SCORE, Objects
+from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import Input, ModelCard
 from fleetfed.shared.model.chance import has_trained_head, is_near_chance, likely_causes, tags_sound
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
@@ -163,7 +163,7 @@ def _preview_objects(
             x, y = data.batch(index[None])
             outputs = model.infer(x)
             pictures += match(outputs, y, objects)
-            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, SHOWN_SCORE), device))
+            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, objects.threshold), device))
         own.sort(key=lambda each: not len(each.labels))
         samples = (samples + own[: math.ceil(_MAX_DRAWN / len(devices))])[:_MAX_DRAWN]
     listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MAX_LISTED))

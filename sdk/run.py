@@ -306,7 +306,7 @@ class Run:
     def class_metrics(self, x: Any = None, y: Any = None) -> dict[str, dict[str, float | None]]:
         """Return support, precision, recall, F1, IoU and AUC by class name. An undefined value is None.
 
-        An object detector has support, AP50, precision and recall for each trained class.
+        An object detector has support, F1, AP50, precision and recall for each trained class.
 
         Args:
             x, y: As in `evaluate`. By default, the result is the last round's: on the validation set if there is one,

@@ -16,6 +16,7 @@ DIRECTORY has ``cameras/``, ``deployed/``, ``mlperf-tiny/`` and ``cifar10-sample
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 import warnings
 from collections.abc import Callable
@@ -27,20 +28,43 @@ from typing import Final
 import numpy as np
 
 import fleetfed
-from bench.support.deployed_jobs import SSD, YOLO, Answers, Job, added_class, detector, sound
+from bench.support.deployed_jobs import (
+    SSD,
+    YOLO,
+    YOLO_640,
+    Answers,
+    Job,
+    added_class,
+    blurred_vehicles,
+    detector,
+    small_pictures,
+    sound,
+    thermal_wake_word,
+)
 
 ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
     "yolo/trucks": partial(detector, family=YOLO, pictures="trucks", label=7),
     "yolo/cones": partial(detector, family=YOLO, pictures="cones", label=70),
+    "yolo/one-robot": partial(detector, family=YOLO, pictures="one-robot", label=10),
     "yolo/thermal": partial(detector, family=YOLO, pictures="thermal", label=0),
+    "yolo/thermal-2-layers": partial(detector, family=YOLO, pictures="thermal", label=0, last_layers=2),
     "ssd/trucks": partial(detector, family=SSD, pictures="trucks", label=7),
     "ssd/cones": partial(detector, family=SSD, pictures="cones", label=79),
+    "ssd/one-robot": partial(detector, family=SSD, pictures="one-robot", label=10),
     "ssd/thermal": partial(detector, family=SSD, pictures="thermal", label=0),
     "resnet/added-cone": partial(added_class, rehearses=False),
     "resnet/added-cone-rehearsed": partial(added_class, rehearses=True),
+    "resnet/blurred": partial(blurred_vehicles, rehearses=False),
+    "resnet/blurred-rehearsed": partial(blurred_vehicles, rehearses=True),
+    "mobilenet/small-pictures": small_pictures,
+    "vww/thermal": thermal_wake_word,
     "yamnet/sounds": sound,
 }
-"""Cones take the place of the toaster."""
+"""Cones take the place of the toaster. Where only one robot has them, they take that of the fire hydrant."""
+SLOW_ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
+    "yolo-640/thermal-2-layers": partial(detector, family=YOLO_640, pictures="thermal", label=0, last_layers=2),
+}
+"""These run only if --rows selects them."""
 
 
 def show(name: str, answers: Answers) -> None:
@@ -53,28 +77,33 @@ def show(name: str, answers: Answers) -> None:
 
 
 def main() -> None:
+    rows = ROWS | SLOW_ROWS
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
-    parser.add_argument("--rows", nargs="+", default=["*"], help=f"patterns that select from: {', '.join(ROWS)}")
+    parser.add_argument("--rows", nargs="+", default=list(ROWS), help=f"patterns that select from: {', '.join(rows)}")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--rounds", type=int, help="instead of the five to ten of each row")
     options = parser.parse_args()
-    names = [name for name in ROWS if any(fnmatch(name, pattern) for pattern in options.rows)]
+    names = [name for name in rows if any(fnmatch(name, pattern) for pattern in options.rows)]
     if not names:
         parser.error("--rows matches no row. See --help for their names")
-    warnings.filterwarnings("ignore", "the data lacks|.* was imported")
+    warnings.filterwarnings("ignore", "the data lacks|.* was imported|.*have no class names|.*no picture has a box")
     print(f"{'':<12}  right  false    of    F1  AP50  others: right  false")
     for name in names:
         print(name)
         with tempfile.TemporaryDirectory(prefix="fleetfed-deployed-") as directory:
-            job = ROWS[name](options.directory, Path(directory))
+            job = rows[name](options.directory, Path(directory))
             show("original", job.judge(job.file.read_bytes()))
             start = fleetfed.build(job.file, **job.options)
             results = []
             for seed in options.seeds:
-                run = fleetfed.simulate(start, job.fleet, job.rounds, seed=seed, workers=1, progress=False)
+                run = fleetfed.simulate(
+                    start, job.fleet, options.rounds or job.rounds, seed=seed, workers=1, progress=False
+                )
                 results.append(job.judge(run.to_tflite()))
                 show(f"seed {seed}", results[-1])
             show("mean", Answers(*np.mean(results, axis=0)))
+    print(f"CPU time: {sum(os.times()[:4]) / 60:.1f} minutes")
 
 
 if __name__ == "__main__":

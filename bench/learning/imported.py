@@ -9,8 +9,7 @@ For the drift, five devices each get 200 images that are blurred and dimmed, and
 settings. The Keras original has no optimizer in its file, so it gets the one that an import chooses. The next 64 clean
 images restore batch normalization, and the last 1,000 drifted ones are the test set.
 
-The parts pixels, forgetting and write-back need no TensorFlow. They read PNG files, and run a device's released file in
-a plain runtime.
+The parts pixels and write-back need no TensorFlow. `bench.learning.deployed` shows what applications gain.
 
     python -m bench.learning.imported mlperf-tiny cifar10-sample.npz
     python -m bench.learning.imported mlperf-tiny cifar10-sample.npz --parts build step
@@ -32,13 +31,13 @@ from typing import Any, Final
 import numpy as np
 
 import fleetfed
-from bench.support.imported_pictures import compare_forgetting, compare_inputs, int8_accuracy, time_write_backs
+from bench.support.imported_pictures import compare_inputs, int8_accuracy, time_write_backs
 from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.model.interpreter import Adam, Model
 
 NEEDS_KERAS: Final = ("build", "step", "drift", "cache")
-PARTS: Final = (*NEEDS_KERAS, "pixels", "forgetting", "write-back")
+PARTS: Final = (*NEEDS_KERAS, "pixels", "write-back")
 INT8: Final = "pretrainedResnet_quant.tflite"
 KERAS: Final = "pretrainedResnet.h5"
 BUILD_LIMIT: Final = 0.1
@@ -176,8 +175,6 @@ def main() -> int:
     results = []
     if "pixels" in options.parts:
         results.append(compare_inputs(files, stored["x"][:50]))
-    if "forgetting" in options.parts:
-        results.append(compare_forgetting(original, stored["x"], stored["y"], options.seeds))
     if "write-back" in options.parts:
         results.append(time_write_backs(files))
     if "build" in options.parts:

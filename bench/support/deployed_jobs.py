@@ -7,17 +7,21 @@ import shutil
 import wave
 import zipfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 from ai_edge_litert.interpreter import Interpreter
-from PIL import Image
+from PIL import Image, ImageFilter
 
 from bench.support import plain_detection
-from bench.support.imported_pictures import CLASSES, save
+from bench.support.imported_pictures import APPLICATIONS, save
 
 DEVICES: Final = 5
+CLASSES: Final = ("airplane", "car", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
+IMAGENET_OF_CIFAR: Final = {0: 405, 6: 33, 8: 511, 9: 868}
+"""Airliner, tailed frog, container ship and trailer truck."""
 THERMAL_ALTITUDES_METERS: Final = (60, 80, 90, 110, 130)
 TRAINING_PICTURES: Final = {"trucks": 35, "cones": 80}
 SOUND_THRESHOLD: Final = 0.5
@@ -54,25 +58,25 @@ class Family(NamedTuple):
     file: str
     threshold: float
     input_range: tuple[float, float] | None
+    thermal_pictures_per_device: int = 80
 
 
 YOLO: Final = Family("cameras/yolov8n_192_full_integer_quant.tflite", 0.25, (0, 1))
+YOLO_640: Final = Family("deployed/yolov8n_full_integer_quant.tflite", 0.25, (0, 1), 30)
 SSD: Final = Family("deployed/ssd_mobilenet_v1_coco_quant.tflite", 0.5, None)
 
 
-def detector(source: Path, directory: Path, *, family: Family, pictures: str, label: int) -> Job:
-    """Train one class. The other classes are judged on the photos of cones and trucks that this row does not use."""
+def detector(source: Path, directory: Path, *, family: Family, pictures: str, label: int, last_layers: int = 0) -> Job:
+    """Train one class. The other classes are judged on the photos of cones and trucks without its labels."""
     photos = {name: _unpack_photos(source, directory, name) for name in TRAINING_PICTURES}
     if pictures == "thermal":
-        write_thermal(source / "deployed/thermal-people.npz", directory, most=80)
+        _write_thermal(source / "deployed/thermal-people.npz", directory, most=family.thermal_pictures_per_device)
+    elif pictures == "one-robot":
+        _write_one_robot(photos.pop("cones"), photos["trucks"], directory, label)
     else:
         for number, path in enumerate(photos.pop(pictures)):
             device = number * DEVICES // TRAINING_PICTURES[pictures]
-            boxes = _boxes_of(path)
-            boxes[:, 0] = label
-            _save_labeled(
-                directory / (f"fleet/{device}" if device < DEVICES else "test"), number, Image.open(path), boxes
-            )
+            _copy_photo(path, directory / (f"fleet/{device}" if device < DEVICES else "test"), number, label)
     test = sorted(directory.glob("test/images/*"))
     labels = [_boxes_of(path) for path in test]
     label_count = sum(map(len, labels))
@@ -92,8 +96,51 @@ def detector(source: Path, directory: Path, *, family: Family, pictures: str, la
         ap50 = plain_detection.average_precision(hits, label_count)
         return Answers(shown.sum(), (1 - shown).sum(), label_count, kept.sum(), (1 - kept).sum(), ap50)
 
-    options = {"train_classes": [label], "input_range": family.input_range}
+    options = {"train_classes": [label], "input_range": family.input_range, "last_layers": last_layers}
     return Job(source / family.file, options, directory / "fleet", 5 if pictures == "thermal" else 10, judge)
+
+
+def blurred_vehicles(source: Path, directory: Path, *, rehearses: bool) -> Job:
+    """Train ResNet-8 on blurred cars and trucks. The other eight classes of CIFAR-10 stay sharp."""
+    cifar = np.load(source / "cifar10-sample.npz")
+    x, y = cifar["x"], cifar["y"]
+    save(x[1000:1064], [directory / "samples"] * 64)
+    is_vehicle = np.isin(y, (1, 9))
+    x[is_vehicle] = [Image.fromarray(picture).filter(ImageFilter.GaussianBlur(0.8)) for picture in x[is_vehicle]]
+    training = np.flatnonzero(is_vehicle[:1000])
+    _write_classes(directory, x[training], np.take(CLASSES, y[training]))
+    file = source / "mlperf-tiny/pretrainedResnet_quant.tflite"
+    options: dict[str, Any] = {"class_names": CLASSES}
+    if rehearses:
+        options |= {"examples": directory / "samples", "rehearse": True}
+    return Job(file, options, directory / "fleet", 6, partial(_judge_classes, file, x[1064:], y[1064:], (1, 9)))
+
+
+def small_pictures(source: Path, directory: Path) -> Job:
+    """Train MobileNet on four classes of CIFAR-10. Its other classes are judged on the photos of cones."""
+    cifar = np.load(source / "cifar10-sample.npz")
+    chosen = np.flatnonzero(np.isin(cifar["y"], list(IMAGENET_OF_CIFAR)))[:450]
+    x = cifar["x"][chosen]
+    y = [IMAGENET_OF_CIFAR[label] for label in cifar["y"][chosen]]
+    _write_classes(directory, x[:150], y[:150])
+    file = source / "deployed/mobilenet_v1_0.25_128_quant.tflite"
+    photos = [np.array(Image.open(path).convert("RGB")) for path in _unpack_photos(source, directory, "cones")]
+    labels = np.concatenate([y[150:], _classify(file, file.read_bytes(), photos)])
+    judge = partial(_judge_classes, file, [*x[150:], *photos], labels, tuple(IMAGENET_OF_CIFAR.values()))
+    return Job(file, {}, directory / "fleet", 5, judge)
+
+
+def thermal_wake_word(source: Path, directory: Path) -> Job:
+    """Train the visual wake word model on quarters of thermal pictures. Its other class is `no person`."""
+    data = dict(np.load(source / "deployed/thermal-people.npz"))
+    height, width = np.array(data["x"].shape[1:3]) // 2
+    x = data["x"][:, :height, :width]
+    boxes = data["boxes"]
+    y = ((boxes[..., 3] > 0) & (boxes[..., 1:3] < 0.5).all(axis=2)).any(axis=1).astype(int)
+    is_training = np.isin(data["altitude"], THERMAL_ALTITUDES_METERS)
+    _write_classes(directory, x[is_training], y[is_training])
+    file = source / "mlperf-tiny/vww_96_int8.tflite"
+    return Job(file, {}, directory / "fleet", 5, partial(_judge_classes, file, x[~is_training], y[~is_training], (1,)))
 
 
 def added_class(source: Path, directory: Path, *, rehearses: bool) -> Job:
@@ -110,14 +157,11 @@ def added_class(source: Path, directory: Path, *, rehearses: bool) -> Job:
         save(cifar["x"][1000:1064], [directory / "samples"] * 64)
         options |= {"examples": directory / "samples", "rehearse": True}
 
-    def judge(file: bytes) -> Answers:
-        cone = len(CLASSES)
-        on_cones = _scores(file, test_cones - 128.0).argmax(axis=1)
-        on_cifar = _scores(file, cifar["x"][1064:2064] - 128.0).argmax(axis=1)
-        is_right = on_cifar == cifar["y"][1064:2064]
-        return Answers(sum(on_cones == cone), sum(on_cifar == cone), len(on_cones), sum(is_right), sum(~is_right))
-
-    return Job(source / "mlperf-tiny/pretrainedResnet_quant.tflite", options, fleet, 10, judge)
+    file = source / "mlperf-tiny/pretrainedResnet_quant.tflite"
+    cone = len(CLASSES)
+    pictures = [*test_cones, *cifar["x"][1064:2064]]
+    labels = np.concatenate([[cone] * len(test_cones), cifar["y"][1064:2064]])
+    return Job(file, options, fleet, 10, partial(_judge_classes, file, pictures, labels, (cone,)))
 
 
 def sound(source: Path, directory: Path) -> Job:
@@ -147,7 +191,7 @@ def sound(source: Path, directory: Path) -> Job:
     return Job(original, {}, directory, 5, judge)
 
 
-def write_thermal(source: Path, directory: Path, most: int) -> None:
+def _write_thermal(source: Path, directory: Path, most: int) -> None:
     """Write ``fleet/ALTITUDE/`` with at most so many pictures each, and ``test/`` with the other altitudes."""
     data = dict(np.load(source))
     parts = {
@@ -158,6 +202,46 @@ def write_thermal(source: Path, directory: Path, most: int) -> None:
         for number in numbers:
             boxes = data["boxes"][number]
             _save_labeled(directory / name, number, Image.fromarray(data["x"][number]), boxes[boxes[:, 3] > 0])
+
+
+def _write_one_robot(cones: list[Path], trucks: list[Path], directory: Path, label: int) -> None:
+    """Give the first robot 16 photos of cones, and each other one 10 photos without cones."""
+    split = TRAINING_PICTURES["cones"]
+    for number, path in enumerate(cones):
+        if number >= split or number % DEVICES == 0:
+            _copy_photo(path, directory / ("fleet/0" if number < split else "test"), number, label)
+    for number, path in enumerate(trucks):
+        robot = 1 + number // 10
+        target = directory / (f"fleet/{robot}" if robot < DEVICES else "test")
+        _save_labeled(target, number, Image.open(path), np.empty((0, 5)))
+
+
+def _write_classes(directory: Path, pictures: Any, labels: Any) -> None:
+    save(
+        pictures,
+        [directory / f"fleet/{number * DEVICES // len(labels)}/{label}" for number, label in enumerate(labels)],
+    )
+
+
+def _classify(original: Path, file: bytes, pictures: Any) -> Any:
+    size = tuple(Interpreter(model_content=file).get_input_details()[0]["shape"][2:0:-1])
+    resized = [Image.fromarray(picture).convert("RGB").resize(size, Image.Resampling.BILINEAR) for picture in pictures]
+    return _scores(file, APPLICATIONS[original.name](np.array(resized))).argmax(axis=1)
+
+
+def _judge_classes(original: Path, pictures: Any, labels: Any, trained: tuple[int, ...], file: bytes) -> Answers:
+    answers = _classify(original, file, pictures)
+    is_right = answers == labels
+    is_trained = np.isin(labels, trained)
+    false = sum(np.isin(answers, trained) & ~is_right)
+    others = is_right[~is_trained]
+    return Answers(sum(is_right & is_trained), false, sum(is_trained), sum(others), sum(~others))
+
+
+def _copy_photo(path: Path, directory: Path, number: int, label: int) -> None:
+    boxes = _boxes_of(path)
+    boxes[:, 0] = label
+    _save_labeled(directory, number, Image.open(path), boxes)
 
 
 def _save_labeled(directory: Path, number: int, picture: Image.Image, boxes: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import tempfile
 import time
 from collections.abc import Callable
@@ -11,20 +10,14 @@ from typing import Any, Final
 
 import numpy as np
 from ai_edge_litert.interpreter import Interpreter
-from PIL import Image, ImageFilter
+from PIL import Image
 
 import fleetfed
-from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
-from fleetfed.device.serving.release import Releases
-from fleetfed.device.storage.records import HeldModel
-from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.model.write_back import write_back
-from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.messages import Release
 
 APPLICATIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "pretrainedResnet_quant.tflite": lambda x: x - 128.0,
@@ -34,10 +27,6 @@ APPLICATIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "mobilenet_v1_0.25_128_quant.tflite": lambda x: x,
 }
 """What the application of each file's publisher stores in the input tensor for a byte."""
-CLASSES: Final = ("airplane", "car", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
-ROAD: Final = (1, 9)
-ROAD_LIMIT: Final = 88.0
-LOSS_LIMIT: Final = 8.0
 SECONDS_LIMIT: Final = 1.0
 
 
@@ -72,21 +61,6 @@ def compare_inputs(files: list[Path], pictures: Any) -> bool:
     return good
 
 
-def released(run: fleetfed.Run, data: Path) -> bytes:
-    """Return what a device with this data releases for the run's last version."""
-    with tempfile.TemporaryDirectory() as directory:
-        state = Path(directory)
-        config = DeviceConfig(
-            identity=state, state=state, broker=DeviceEndpoint(host="none"), data=DataConfig(path=data)
-        )
-        releases = Releases(ReleaseConfig(), state / "release", TfliteTrainer(config), lambda _: None)
-        model = HeldModel(version=1, sha256=hashlib.sha256(run.model).digest(), card=bytes(16))
-        blob = make_publishable(run.model, level=1).ref
-        decision = Release(version=1, sha256=model.sha256, card=blob, file=blob, decided=1)
-        releases.release(model, run.card, run.save(state / "model.tflite"), bool, decision=decision)
-        return (state / "release" / "model.tflite").read_bytes()
-
-
 def int8_accuracy(file: bytes, x: Any, y: Any) -> float:
     """Run an int8 file as an application does, without FleetFed's code."""
     interpreter = Interpreter(model_content=file)
@@ -98,33 +72,6 @@ def int8_accuracy(file: bytes, x: Any, y: Any) -> float:
         interpreter.invoke()
         right += interpreter.get_tensor(last["index"]).argmax() == label
     return 100 * right / len(y)
-
-
-def compare_forgetting(original: Path, clean: Any, y: Any, seeds: list[int]) -> bool:
-    """Train for six rounds on blurred cars and trucks, and score those beside the other eight classes."""
-    x, is_road, place = clean.copy(), np.isin(y, ROAD), np.arange(len(y))
-    x[is_road] = [Image.fromarray(each).filter(ImageFilter.GaussianBlur(0.8)) for each in x[is_road]]
-    tests = [(x[part & (place >= 1064)], y[part & (place >= 1064)]) for part in (is_road, ~is_road)]
-    first = [int8_accuracy(original.read_bytes(), *each) for each in tests]
-    print(f"\n{'ResNet-8':<20}{'seed':>5}{'cars, trucks %':>16}{'other eight %':>15}{'agreement':>11}")
-    print(f"{'original':<25}{first[0]:16.1f}{first[1]:15.1f}")
-    with tempfile.TemporaryDirectory() as directory:
-        samples, cameras = Path(directory, "samples"), Path(directory, "cameras")
-        save(clean[1000:1064], [samples] * 64)
-        for number, own in enumerate(np.array_split(place[is_road & (place < 1000)], 5)):
-            save(x[own], [cameras / str(number) / CLASSES[each] for each in y[own]])
-        for name, rehearse in (("without rehearsal", False), ("with rehearsal", True)):
-            start, rows = fleetfed.build(original, class_names=CLASSES, examples=samples, rehearse=rehearse), []
-            for seed in seeds:
-                run = fleetfed.simulate(start, cameras, 6, seed=seed, workers=1, progress=False)
-                file = released(run, cameras / "0")
-                rows.append([int8_accuracy(file, *each) for each in tests])
-                agreement = f"{run.history[-1]['agreement']:11.2f}" if rehearse else ""
-                print(f"{name:<20}{seed:5}{rows[-1][0]:16.1f}{rows[-1][1]:15.1f}{agreement}", flush=True)
-            road, others = np.mean(rows, axis=0)
-            print(f"{name:<20} mean{road:16.1f}{others:15.1f}")
-    print(f"{'limit':<25}{ROAD_LIMIT:16.1f}{first[1] - LOSS_LIMIT:15.1f}")
-    return bool(road >= ROAD_LIMIT and others >= first[1] - LOSS_LIMIT)
 
 
 def time_write_backs(files: list[Path]) -> bool:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 from ai_edge_litert.interpreter import Interpreter
 from PIL import Image, ImageOps
-
-SHOWN: Final = 0.4
 
 
 def _overlaps(box: Any, others: Any) -> Any:
@@ -74,24 +72,3 @@ def average_precision(hits: Any, labels: int) -> float:
     """Return the AP50 of a result of `find_hits`."""
     envelope = np.maximum.accumulate((hits.cumsum() / np.arange(1, len(hits) + 1))[::-1])[::-1]
     return float(envelope @ hits / labels)
-
-
-def score_people(detections: list[Any], labels: list[Any]) -> dict[str, float]:
-    """Return AP50 for class 0, and its precision and recall at `SHOWN`."""
-    scores, hits = find_hits([each[each[:, 1] == 0] for each in detections], labels)
-    people, shown = sum(map(len, labels)), hits[scores >= SHOWN]
-    precision = shown.sum() / max(len(shown), 1)
-    return {"AP50": average_precision(hits, people), "precision": precision, "recall": shown.sum() / people}
-
-
-def agreement(detections: list[Any], originals: list[Any]) -> dict[str, float]:
-    """Return how many of the original's detections remain, and how many others are new, from `SHOWN` on."""
-    counts: dict[str, float] = {}
-    for name, is_person in (("people", True), ("others", False)):
-        new, old = (
-            [rows[(rows[:, 0] >= SHOWN) & ((rows[:, 1] == 0) == is_person)] for rows in each]
-            for each in (detections, originals)
-        )
-        _, hits = find_hits(new, [each[:, 1:] for each in old])
-        counts |= {f"{name} kept": hits.sum(), f"{name} new": len(hits) - hits.sum()}
-    return counts

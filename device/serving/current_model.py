@@ -26,7 +26,6 @@ from numpy.typing import ArrayLike
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.boxes import SHOWN_SCORE
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.runtime import make_interpreter
@@ -102,12 +101,12 @@ class CurrentModel:
         with self._guard:
             return self._refresh().anomaly(x, threshold, machine)
 
-    def detect(self, picture: ArrayLike, *, min_score: float = SHOWN_SCORE) -> Any:
+    def detect(self, picture: ArrayLike, *, min_score: float | None = None) -> Any:
         """Return an object detector's detections, the best first, or a list of them for a batch.
 
         Args:
             picture: One picture or a batch, as for `predict`.
-            min_score: The score from which a detection counts.
+            min_score: The score from which a detection counts. Defaults to the model's threshold.
 
         Returns:
             A structured array with the fields ``label`` (an index into `classes`), ``score`` and ``box``. A box is its

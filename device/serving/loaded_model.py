@@ -63,11 +63,13 @@ class LoadedModel:
         found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
         return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
 
-    def detect(self, picture: ArrayLike, min_score: float) -> Any:
+    def detect(self, picture: ArrayLike, min_score: float | None) -> Any:
         """Return the detections in one picture, or a list of them for a batch."""
         if "objects" not in self.about:
             raise ConfigError(f"detect() needs an object detector, but {self.about['name']} is not one. Use predict()")
         objects = Objects(**self.about["objects"])
+        if min_score is None:
+            min_score = objects.threshold
         outputs = self.predict(picture)
         if outputs.ndim == 2:
             return detections.detect(outputs, objects, min_score)

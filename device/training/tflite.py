@@ -41,6 +41,7 @@ from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.detection_scores import BoxCounts, count_boxes, linearized_f1
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -399,16 +400,24 @@ def _evaluate(
     """Return two numbers per example, shape (n, 2): one that is finite if the output is, and the score."""
     chosen = np.linspace(0, len(examples) - 1, min(len(examples), MAX_EXAMPLES)).astype(np.intp)
     found = np.empty((len(chosen), 2))
+    boxes: list[BoxCounts] = []
     for index, example in enumerate(chosen):
         if interrupted():
             raise InterruptedCheckError
         one = np.array([example])
         card = runtime.card
-        if isinstance(runtime, Model) and card.signatures != INFERENCE:
+        if card.objects:
+            x, y = examples.batch(one)
+            output = runtime.infer(x, chunk=1)
+            found[index, 0] = output.sum()
+            boxes += count_boxes(output, y, card.objects)
+        elif isinstance(runtime, Model) and card.signatures != INFERENCE:
             found[index] = runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2]
         else:
             x, y = examples.batch(one)
             output = runtime.infer(x, chunk=1)
             score = imported_losses if card.metric is Metric.LOSS else score_examples
             found[index] = part_of(output, card.output.name).sum(), score(card, output, x, y)[0]
+    if boxes:
+        found[:, 1] = linearized_f1(boxes)
     return found

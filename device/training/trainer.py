@@ -26,7 +26,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
-"""The card's metric for each example, shape (n,)."""
+"""The card's metric for each example, shape (n,). For an object detector, these are values whose mean is its F1."""
 LACKS_EVALUATE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
 """The end of a decline's detail. A device recognizes it in the reply of a FaaS function, so it must not change."""
 

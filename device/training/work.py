@@ -38,7 +38,7 @@ from fleetfed.shared.model.probe import probe
 from fleetfed.shared.model.runtime import load_runtime
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import Plan, Training
-from fleetfed.shared.wire.metric import COUNTED, worse_by
+from fleetfed.shared.wire.metric import worse_by
 
 _Result = TypeVar("_Result", Trained, Contribution)
 
@@ -101,7 +101,7 @@ class ModelWork:
                 if counts[:1] != result.counts[:1]:
                     raise cannot_compare("predict_holdout() failed, or returned another number of targets")
                 result = replace(result, release_counts=counts)
-        if self.release and plan.compare and plan.compare.metric not in COUNTED:
+        if self.release and plan.compare and plan.analytics and plan.analytics.compares_means:
             # A custom trainer may measure differently while it trains, so it evaluates both versions in the same way.
             known = scores if type(trainer) is TfliteTrainer else None
             result = replace(result, comparison=compare(trainer, task, self.release, plan.compare.metric, known=known))

@@ -1,13 +1,14 @@
 """The loss of an object detector of any family. `fleetfed.shared.model.boxes` gives the shapes.
 
-Each label claims the candidates that overlap it nearly as well as its best one. Their boxes get an IoU loss (Yu et al.
-2016). The trained classes of all candidates get a focal loss (Lin et al. 2017). So a label of another class trains only
-boxes, and a picture without labels only lowers scores.
+Each label claims the candidates that fit it nearly as well as its best one, by overlap and by score. This is a form of
+task-aligned assignment (Feng et al. 2021). The trained classes of all candidates get a cross-entropy. Its target is the
+overlap with the claiming label, or 0. The boxes do not learn.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import numpy as np
 
@@ -15,7 +16,13 @@ from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.shapes import cut_axis, take
 from fleetfed.models.autodiff.tensor import Tensor, total, untaped
 from fleetfed.shared.model.boxes import MAX_BOXES, Objects
-from fleetfed.shared.model.detections import CLAIMED, LOSS_SCALE
+
+_CLAIMED_SHARE: Final = 0.8
+"""A label claims the candidates that reach this share of its best fit."""
+_SCORE_EXPONENT: Final = 0.1
+"""By overlap alone, a label would claim many candidates that the original has learned to reject."""
+_LOSS_SCALE: Final = 0.1
+"""Brings the loss of a usual picture to about 1."""
 
 
 def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
@@ -25,18 +32,18 @@ def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
     logits = cut_axis(used, 2, 4, None)
     with untaped(scores.graph):
         labels = [cut_axis(targets, 2, at, at + 1).reshape(-1, 1, MAX_BOXES) for at in range(5)]
-        claims = _claims(_overlap(boxes, labels[1:]))
-        is_claimed = total(claims, [2])
+        log_score = -f.softplus(-f.largest(logits, 2))
+        claims = _claims(_overlap(boxes, labels[1:]) * f.exp(log_score * _SCORE_EXPONENT))
         label, *wanted = (total(claims * each, [2]) for each in labels)
-        is_object = is_claimed * f.relu(1.0 - f.absolute(label - np.array(objects.trained, np.float32)))
-    focal = (f.softplus(logits) - logits * is_object) * f.square(f.sigmoid(logits) - is_object)
-    losses = total(focal, [2]) + is_claimed * (1.0 - _overlap(boxes, wanted))
-    return total(losses, [1]).reshape(-1) * LOSS_SCALE
+        is_class = f.relu(1.0 - f.absolute(label - np.array(objects.trained, np.float32)))
+        wanted_scores = _overlap(boxes, wanted) * is_class
+    cross_entropy = f.softplus(logits) - logits * wanted_scores
+    return total(cross_entropy, [1, 2]).reshape(-1) * _LOSS_SCALE
 
 
 def _claims(quality: Tensor) -> Tensor:
     """Return 1 where a label claims a candidate, of shape (n, candidates, labels). Each has at most one label."""
-    near_best = quality * f.step(quality - f.largest(quality, 1) * CLAIMED)
+    near_best = quality * f.step(quality - f.largest(quality, 1) * _CLAIMED_SHARE)
     is_best = 1.0 - f.step(f.maximum(f.largest(near_best, 2), 1e-12) - near_best)
     # Of equal labels, the first wins.
     ranks = is_best * np.arange(MAX_BOXES, 0, -1, dtype=np.float32)

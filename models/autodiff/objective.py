@@ -69,7 +69,8 @@ class Objective:
     def evaluation(self, scores: Sequence[Tensor]) -> dict[str, Tensor]:
         """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
         weighted = self.losses(scores) * self.weights
-        if metric_of(self._outputs) is Metric.LOSS:
+        # F1 needs non-maximum suppression, so `Model.evaluate` computes it outside the file.
+        if metric_of(self._outputs) in (Metric.LOSS, Metric.F1):
             return {"loss": scalar_sum(weighted), "score": scalar_sum(weighted)}
         (output,) = self._outputs
         metric = _means(_metric(output, scores[0], self._targets[output.name]))

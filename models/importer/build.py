@@ -38,13 +38,17 @@ from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 3
+VERSION: Final = 4
 """Of the importer: raised whenever it would build another file from the same original."""
 _FINE_TUNING_RATE: Final = 1e-4
 _TRAINING_RATE: Final = 1e-3
 """Adam's learning rate for an untrained model, or for a head alone. It would ruin layers with folded normalization."""
 _CLASS_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.03, epsilon=0.05)
 """With a tiny epsilon, a device that never sees a class lowers its score as fast as another device raises it."""
+_HIDDEN_LAYERS_RATE: Final = 0.01
+"""The learning rate of an object detector whose hidden layers learn too."""
+_DETECTOR_BATCH: Final = 4
+"""A camera has few labeled pictures, and a larger batch would leave it one step per round."""
 _NEW_HEAD_GAIN: Final = 8.0
 """Makes a new head learn about as fast as it would alone, while the layers before it are fine-tuned."""
 _COMPARED: Final = 4
@@ -60,12 +64,13 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     """
     original = choose_outputs(read_network(data), options.outputs)
     if family := find_family(data, original):
-        return _build_object_detector(data, original, family, replace(options, batch=options.batch or family.batch))
+        return _build_object_detector(data, original, family, replace(options, batch=options.batch or _DETECTOR_BATCH))
     options = replace(options, batch=options.batch or DEFAULT_BATCH)
     _check_trainable(original, options)
     source = data
+    notes_on_labels: list[str] = []
     if options.add_classes:
-        data, options = _with_added_classes(data, original, options)
+        data, options, notes_on_labels = _with_added_classes(data, original, options)
         original = choose_outputs(read_network(data), options.outputs)
     is_trained = not looks_untrained(original, find_layers(original))
     described = Description(data, original, options)
@@ -112,7 +117,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
         *notes_on_interface(network, ends, card, options),
-        *described.notes,
+        *dict.fromkeys([*notes_on_labels, *described.notes]),
         *notes_on_examples,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
     )
@@ -140,8 +145,8 @@ def _check_trainable(network: Network, options: ImportOptions) -> None:
             f"it looks like an object detector ({kind}) whose boxes FleetFed cannot decode. Use an SSD or a YOLOv8. "
             "If your targets describe each cell of its output, pass --objective"
         )
-    if options.train_classes:
-        raise ConfigError("it is not an object detector. Omit --train-class")
+    if options.train_classes or options.threshold:
+        raise ConfigError("it is not an object detector. Omit --train-class and --threshold")
 
 
 def _build_object_detector(data: bytes, whole: Network, family: Family, options: ImportOptions) -> BuiltModel:
@@ -158,12 +163,14 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
     family.settle(run)
     tensors = [run[each] if each in run else whole.tensors[each].values() for each in family.outputs]
     candidates = decode(tensors, family.scales, objects.classes)
-    output = Output(shape=candidates.shape, task=Task.OBJECT_DETECTION, loss="focal_and_iou", objects=objects)
+    output = Output(shape=candidates.shape, task=Task.OBJECT_DETECTION, loss="box_crossentropy", objects=objects)
 
-    depth = options.last_layers or family.depth
-    layers = choose_layers(network, family, depth, objects.trained)
+    layers = choose_layers(network, family, options.last_layers or 1, objects.trained)
     program, caching = make_program(network, family, inputs, layers, output)
-    file, card = _write(replace(program, rehearses=options.rehearse), data, options, _adam(family.rate))
+    optimizer = replace(_CLASS_OPTIMIZER, epsilon=family.epsilon)
+    if objects.trains_hidden_layers:
+        optimizer = replace(optimizer, learning_rate=_HIDDEN_LAYERS_RATE)
+    file, card = _write(replace(program, rehearses=options.rehearse), data, options, optimizer)
     card = replace(card, is_pretrained=True)
     built = assemble(file, card, program.first_weights(), "float32")
     # The candidates are not a tensor of the file, so they get the next free number.
@@ -174,7 +181,7 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
     if options.frozen != "float32":
         built = assemble(file, card, program.first_weights(), options.frozen, x)
     built = built.with_notes(
-        describe_training(family, objects, depth),
+        describe_training(family, objects),
         *notes_on_training(network, layers, card),
         *filter(None, [caching]),
         *described.notes,
@@ -184,7 +191,7 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
     if options.rehearse:
         examples, notes = read_examples(options.examples, inputs)
         built = attach_examples(built.with_notes(*notes), examples, data, network)
-    else:
+    elif objects.trains_hidden_layers:
         built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()
     return built
@@ -199,16 +206,19 @@ def _run(data: bytes, network: Network, examples: Sequence[Sequence[Array]]) -> 
     return settled(network, runs[0], network.following([*network.inputs.values(), *weights])), runs
 
 
-def _with_added_classes(data: bytes, network: Network, options: ImportOptions) -> tuple[bytes, ImportOptions]:
-    """Return the file with more classes, and the options with which to import it."""
+def _with_added_classes(
+    data: bytes, network: Network, options: ImportOptions
+) -> tuple[bytes, ImportOptions, list[str]]:
+    """Return the file with more classes, the options with which to import it, and notes on its class names."""
     if _is_autoencoder(network, options):
         raise ConfigError(
             "its output has the shape of its input, so it looks like an autoencoder, which has no classes. "
             "Use --classes for a new head, or --objective if the output does hold one score per class"
         )
     grown = growth.add_classes(data, network, options.add_classes)
-    grown, names = Description(data, network, options).label_grown_file(grown)
-    return grown, replace(options, class_names=names, last_layers=options.last_layers or 1)
+    described = Description(data, network, options)
+    grown, names = described.label_grown_file(grown)
+    return grown, replace(options, class_names=names, last_layers=options.last_layers or 1), described.notes
 
 
 def _is_autoencoder(network: Network, options: ImportOptions) -> bool:

@@ -120,9 +120,11 @@ class Description:
         (tensor,) = self._original.outputs.values()
         old_count = self._original.tensors[tensor].shape[-1]
         new_count = old_count + options.add_classes
+        nearby = self._nearby_names(old_count, new_count)
+        nearby_old_names = nearby if len(nearby) == old_count else ()
+        names = tuple(options.class_names) or (nearby if len(nearby) == new_count else ())
         old_names = options.card.class_names if options.card else ()
-        old_names = old_names or self._packed_names(tensor, old_count) or self._nearby_names(old_count)
-        names = tuple(options.class_names) or self._nearby_names(new_count)
+        old_names = old_names or self._packed_names(tensor, old_count) or nearby_old_names
         check_names(options.name, names, new_count)
         if not all(name and name.isprintable() for name in names[old_count:]):
             raise ConfigError("the name of a new class is empty or has a control character. Choose another name")
@@ -158,7 +160,7 @@ class Description:
             self.notes.append(f"The packed label file is ignored: {error}.")
             return ()
 
-    def _nearby_names(self, classes: int) -> tuple[str, ...]:
+    def _nearby_names(self, classes: int, grown_classes: int | None = None) -> tuple[str, ...]:
         path = self._options.nearby_labels
         if path is None or path.is_symlink() or not path.is_file():
             return ()
@@ -167,7 +169,7 @@ class Description:
         except ConfigError as error:
             self.notes.append(f"{error}.")
             return ()
-        if len(names) != classes:
+        if len(names) not in (classes, grown_classes):
             self.notes.append(f"{path} is ignored, because it has {len(names):,} names for {classes:,} classes.")
             return ()
         self.notes.append(f"The class names come from {path}, which is next to the model.")

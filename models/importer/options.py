@@ -25,8 +25,9 @@ class ImportOptions:
         rehearse: whether the examples go into the trainable file, so that devices rehearse them.
         nearby_labels: a label file that names the classes if nothing else does, or None.
         last_layers: how many layers at the end learn; 0 for all, or for one with ``add_classes``. For an object
-            detector, it counts in each branch, and 0 selects its family's default.
+            detector, it counts in each branch, and 0 means one.
         train_classes: the classes of an object detector that learn, by name or number.
+        threshold: the confidence at which an object detector is scored; None for its family's usual one.
         classes: the number of classes of a new head; 0 to keep the head.
         add_classes: the number of classes to append to the head, whose weights stay.
         outputs: the tensors to train up to, by name or number; empty for the file's outputs.
@@ -45,6 +46,7 @@ class ImportOptions:
     nearby_labels: Path | None = None
     last_layers: int = 0
     train_classes: Sequence[str] = ()
+    threshold: float | None = None
     classes: int = 0
     add_classes: int = 0
     outputs: Sequence[str] = ()
@@ -65,6 +67,8 @@ class ImportOptions:
             raise ConfigError(f"`objective` must be one of {', '.join(_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:
             raise ConfigError(f"`last_layers` must not be negative, got {self.last_layers}")
+        if self.threshold is not None and not 0 < self.threshold < 1:
+            raise ConfigError(f"`threshold` must be above 0 and below 1, got {self.threshold}")
         if self.classes and not 2 <= self.classes <= _MAX_CLASSES:
             raise ConfigError(f"`classes` must be between 2 and {_MAX_CLASSES:,}, not {self.classes}")
         if not 0 <= self.add_classes <= _MAX_CLASSES:

@@ -1,10 +1,11 @@
-"""Notice a simulation that has made a trained model worse."""
+"""Notice a simulation that has made a trained model worse, or has taught an object detector little."""
 
 from __future__ import annotations
 
 import logging
 import tempfile
 from pathlib import Path
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.sdk.comparison.devices import Devices
@@ -13,13 +14,15 @@ from fleetfed.sdk.comparison.scoring import make_scorer
 from fleetfed.sdk.run import Run
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.model.untrained import is_untrained
-from fleetfed.shared.wire.metric import Score, worse_by
+from fleetfed.shared.wire.metric import Metric, Score, worse_by
 
 _log = logging.getLogger(__name__)
 
+_MIN_USEFUL_F1: Final = 0.4
+
 
 def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
-    """Return a warning if the last version is worse than a trained initial model, on the same examples."""
+    """Return warnings from scoring a trained initial model and the last version on the same examples."""
     initial = experiment.initial
     monitor = experiment.config.monitor or run.card.metric
     has_scores = any(Score.series(experiment.rows(run.history), monitor))
@@ -29,14 +32,22 @@ def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
         with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
             scorer, examples = make_scorer(Devices(experiment, Path(directory)), None)
             before = scorer(initial.weights).values[monitor]
-            after = scorer(read_weights(run.model, run.card.table)).values[monitor]
+            scores = scorer(read_weights(run.model, run.card.table)).values
+            after = scores[monitor]
     # A custom trainer may raise anything, and that must not cost the finished run.
     except Exception as error:  # noqa: BLE001
         _log.warning("the last version is not compared with the initial model: %r", error)
         return []
-    if worse_by(before, after, monitor) <= ReleaseConfig().tolerance:
-        return []
-    return [
-        f"the last version is worse than the initial model: {monitor} went from {before:.4g} to {after:.4g} on "
-        f"{examples}. Lower the learning rate, check the devices' data, or keep the initial model"
-    ]
+    if worse_by(before, after, monitor) > ReleaseConfig().tolerance:
+        return [
+            f"the last version is worse than the initial model: {monitor} went from {before:.4g} to {after:.4g} on "
+            f"{examples}. Lower the learning rate, check the devices' data, or keep the initial model"
+        ]
+    objects = run.card.objects
+    if objects and not objects.trains_hidden_layers and scores[Metric.F1] < _MIN_USEFUL_F1:
+        return [
+            f"the object detector has learned little: its f1 is {scores[Metric.F1]:.2f} on {examples}. Train for more "
+            "rounds. For another kind of sensor, such as a thermal camera, build a YOLO with --last-layers 2. That "
+            "also changes the other classes. See docs/how-to/object-detectors.md"
+        ]
+    return []

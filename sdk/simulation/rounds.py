@@ -136,7 +136,8 @@ class SimulatedRounds:
             row["participants"] = tuple(sorted(seconds))
             if objects := self.server.run.card.objects:
                 found = measure_matches([each for name in sorted(seconds) for each in matches.get(name, ())], objects)
-                row |= {holdout_name(name): value for name, value in found.values.items()}
+                # The row keeps the F1 that the devices have reported, as in a real fleet.
+                row = {holdout_name(name): value for name, value in found.values.items()} | row
         if self.scaffold:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
             row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)

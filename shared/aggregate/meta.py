@@ -23,7 +23,7 @@ answer                the answer to a data query (`fleetfed.shared.aggregate.ans
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
-2**63; a loss or an error beyond it is clamped, and an accuracy above 1 rejected. Under differential privacy every
+2**63; a loss or an error beyond it is clamped, and an accuracy or F1 above 1 rejected. Under differential privacy every
 number that leaves a device would have to be clipped, noised and charged to the budget, so only the count is left
 (`private_meta`). Who takes part is public.
 
@@ -247,10 +247,10 @@ class MetaLayout:
         if not 0 <= c.holdout_examples <= _WORD_CAP:
             raise ValueError(f"the number of held-out examples ({c.holdout_examples}) is out of range")
         score = c.holdout_score
-        if self.metric is Metric.ACCURACY:
+        if not self.metric.lower_is_better:
             # A mean of ones can exceed 1 by a rounding error.
             if not 0 <= score <= 1 + 1e-6:
-                raise ValueError(f"expected an accuracy between 0 and 1, found {score}")
+                raise ValueError(f"expected the {self.metric} to be between 0 and 1, found {score}")
             score = min(score, 1.0)
         if len(c.clipped) != t or len(c.log2_rms) != t:
             raise ValueError(f"expected {t} clip counts and {t} RMS values, got {len(c.clipped)} and {len(c.log2_rms)}")
@@ -309,7 +309,7 @@ class MetaLayout:
             _check(name, value, 0, n * _WORD_CAP)
         _check("log2_work", work, 0, n * _WORK_SPAN * _LOG_UNIT)
         _check("holdout_examples", held, 0, n * _WORD_CAP)
-        _check("holdout_score", score, 0, held * _FIXED if self.metric is Metric.ACCURACY else n * _WORD_CAP)
+        _check("holdout_score", score, 0, n * _WORD_CAP if self.metric.lower_is_better else held * _FIXED)
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
             _check(f"clipped[{i}]", value, 0, n * size)
             _check(f"log2_rms[{i}]", log, 0, n * _LOG_SPAN * _LOG_UNIT)

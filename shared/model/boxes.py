@@ -17,8 +17,6 @@ MAX_BOXES: Final = 64
 """The labeled boxes of one picture."""
 MAX_CLASSES: Final = 4096
 MAX_DETECTIONS: Final = 300
-SHOWN_SCORE: Final = 0.4
-"""The score from which a detection counts, wherever one threshold is needed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +27,8 @@ class Objects:
         classes: their number, without a class for the background.
         names: one per class, or none at all.
         trained: the classes that learn, in order. The fleet labels all their objects.
+        trains_hidden_layers: whether layers that all classes share learn too.
+        threshold: the confidence from which the application uses a detection.
         most_detections, min_score: the limits on a picture's detections.
         most_overlap: the intersection over union above which a better detection suppresses another.
         suppresses_across_classes: whether it also suppresses those of other classes.
@@ -37,6 +37,8 @@ class Objects:
     classes: Annotated[int, Range(1, MAX_CLASSES)]
     names: Annotated[tuple[Annotated[str, Length(0, 100)], ...], Length(0, MAX_CLASSES)] = ()
     trained: Annotated[tuple[Annotated[int, Range(0, MAX_CLASSES - 1)], ...], Length(1, MAX_CLASSES)]
+    trains_hidden_layers: bool = False
+    threshold: Annotated[float, Range(0.0, 1.0)] = 0.5
     most_detections: Annotated[int, Range(1, MAX_DETECTIONS)] = 100
     min_score: Annotated[float, Range(0.0, 1.0)] = 0.001
     most_overlap: Annotated[float, Range(0.0, 1.0)] = 0.5

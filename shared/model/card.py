@@ -302,10 +302,12 @@ def main_output(outputs: Sequence[Output]) -> Output:
 
 
 def metric_of(outputs: Sequence[Output]) -> Metric:
-    """Return the metric that judges a model: its loss if that is custom, is for boxes, or is the sum of several."""
+    """Return the metric that judges a model: its loss if that is custom or the sum of several."""
     learning = [each for each in outputs if each.task is not Task.NONE]
-    if len(learning) != 1 or learning[0].custom_loss or learning[0].task in (Task.CUSTOM, Task.OBJECT_DETECTION):
+    if len(learning) != 1 or learning[0].custom_loss or learning[0].task is Task.CUSTOM:
         return Metric.LOSS
+    if learning[0].objects:
+        return Metric.F1
     return Metric.for_classes(learning[0].classes)
 
 
@@ -405,8 +407,8 @@ class ModelCard:
 
     @property
     def measurable(self) -> bool:
-        """Whether the file can compute the `metric`. An inference-only file has no loss."""
-        return self.signatures != INFERENCE or self.metric is not Metric.LOSS
+        """Whether the file can compute the `metric`. An inference-only file has only an accuracy or an error."""
+        return self.signatures != INFERENCE or self.metric in (Metric.ACCURACY, Metric.ERROR)
 
     @property
     def output(self) -> Output:

@@ -93,7 +93,7 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     for metric in metrics:
         if metric not in known and card.objects:
             raise ConfigError(
-                f"model {card.name} is an object detector, whose devices report only the loss. Omit the metric "
+                f"model {card.name} is an object detector, whose devices report only f1 and loss. Omit the metric "
                 f"{metric}. A validation set and a simulation always give AP50, precision and recall"
             )
         if metric not in known:

@@ -1,4 +1,4 @@
-"""Decode an object detector's tensors, choose its detections, and compute its loss. `boxes` gives the shapes. Pure."""
+"""Decode an object detector's tensors, and choose its detections. `boxes` gives the shapes. Pure."""
 
 from __future__ import annotations
 
@@ -9,15 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MAX_BOXES, SHOWN_SCORE, Objects
+from fleetfed.shared.model.boxes import MAX_BOXES, Objects
 
 DETECTION: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
 SAME_OBJECT: Final = 0.5
 """The intersection over union from which two boxes show the same object."""
-CLAIMED: Final = 0.8
-"""A label claims the candidates that reach this share of its best intersection over union."""
-LOSS_SCALE: Final = 0.1
-"""Brings the loss of a usual picture to about 1."""
 
 
 def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> NDArray[np.float32]:
@@ -77,8 +73,8 @@ def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array
 
 
 def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
-    """Return one picture's detections from `SHOWN_SCORE` on, as if they were its labels."""
-    found = detect(candidates, objects, SHOWN_SCORE)[:MAX_BOXES]
+    """Return one picture's detections at the threshold, as if they were its labels."""
+    found = detect(candidates, objects, objects.threshold)[:MAX_BOXES]
     target = np.zeros((MAX_BOXES, 5), np.float32)
     target[: len(found)] = np.column_stack([found["label"], found["box"]])
     return target
@@ -93,15 +89,3 @@ def agreement(outputs: Array, targets: Array, objects: Objects) -> float:
         is_same = (overlaps(new[:, 1:], old[:, 1:]) >= SAME_OBJECT) & (new[:, :1] == old[:, 0])
         has_partner += [*is_same.any(axis=0), *is_same.any(axis=1)]
     return float(np.mean(has_partner)) if has_partner else 1.0
-
-
-def box_loss(candidates: Array, target: Array, objects: Objects, least_probability: float) -> float:
-    """Return one picture's loss, as `fleetfed.models.autodiff.box_loss` defines it for the trainable file."""
-    quality = overlaps(candidates[:, :4], target[:, 1:])
-    claims = quality * (quality > CLAIMED * quality.max(axis=0))
-    best = claims.max(axis=1)
-    is_object = (best[:, None] > 0) & (target[claims.argmax(axis=1), :1] == objects.trained)
-    probabilities = candidates[:, 4:][:, objects.trained].astype(np.float64)
-    right = np.where(is_object, probabilities, 1 - probabilities)
-    focal = -np.log(np.maximum(right, least_probability)) * np.square(1 - right)
-    return LOSS_SCALE * float(focal.sum() + (1 - best[best > 0]).sum())

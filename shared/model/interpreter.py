@@ -24,6 +24,7 @@ from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import join, part_of
 from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
 from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
+from fleetfed.shared.model.detection_scores import BoxCounts, count_boxes, f1_score
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.runtime import make_interpreter
@@ -46,12 +47,14 @@ class Evaluation(NamedTuple):
         score_sum: the sum of the examples' metrics (see `Metric`).
         examples: number of examples.
         steps: mean number of steps per example that count in the metric; 1 for a model that masks none.
+        boxes: an object detector's counts for each picture. Its ``score_sum`` is their F1 times ``examples``.
     """
 
     loss_sum: float
     score_sum: float
     examples: int
     steps: float = 1.0
+    boxes: tuple[BoxCounts, ...] = ()
 
     @classmethod
     def total(cls, evaluations: Iterable[Evaluation]) -> Evaluation:
@@ -60,7 +63,10 @@ class Evaluation(NamedTuple):
         examples = sum(part.examples for part in parts)
         steps = sum(part.steps * part.examples for part in parts) / max(examples, 1)
         score = sum(part.score_sum * part.steps for part in parts) / steps if steps else 0.0
-        return cls(sum(part.loss_sum for part in parts), score, examples, steps)
+        boxes = tuple(picture for part in parts for picture in part.boxes)
+        if boxes:
+            score = f1_score(boxes) * examples
+        return cls(sum(part.loss_sum for part in parts), score, examples, steps, boxes)
 
 
 class Model:
@@ -168,7 +174,8 @@ class Model:
         for batch in self._batches(x, y, w, np.arange(len(x)), chunk or self.card.batch, pad=not self.card.batchwise):
             result = self._run("evaluate", **batch.feeds)
             steps = float(result.get("count", batch.examples)) / batch.examples
-            parts.append(Evaluation(float(result["loss"]), float(result["score"]), batch.examples, steps))
+            boxes = self._count_boxes(batch)
+            parts.append(Evaluation(float(result["loss"]), float(result["score"]), batch.examples, steps, boxes))
         total = Evaluation.total(parts)
         if self.card.has_error_in_percent and len(x):
             # Only the card knows the ranges. The file's own score adds up the channels' units.
@@ -317,6 +324,12 @@ class Model:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
+    def _count_boxes(self, batch: _Batch) -> tuple[BoxCounts, ...]:
+        if self.card.objects is None:
+            return ()
+        targets = part_of(batch.y, self.card.output.name)
+        return tuple(count_boxes(self.infer(batch.x, chunk=1), targets, self.card.objects))
+
     def _runner(self, signature: str) -> Any:
         if self._interpreter is None:
             raise LocalProtocolError(f"model {self.card.name} is closed")
@@ -377,12 +390,14 @@ class Model:
             feeds = loss_feeds(self.card, examples, y[chosen], None if w is None else w[chosen])
             feeds["w"] = np.maximum(feeds["w"], _NEGLIGIBLE)
             feeds["w"][count:] = 0.0
-            yield _Batch(feeds, count)
+            yield _Batch(feeds, count, examples[:count], y[chosen[:count]])
 
 
 class _Batch(NamedTuple):
     feeds: dict[str, Array]
     examples: int
+    x: Array
+    y: Array
 
 
 def _open_torch_graph(module: Any, source: Path | bytes, card: ModelCard) -> Any:

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
-from fleetfed.shared.model.detections import box_loss
 
 _MIN_PROBABILITY: Final = 1 / 512
 """An 8-bit output rounds smaller probabilities to 0."""
@@ -127,8 +126,6 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
 
 def imported_losses(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
     """Return each example's loss as an import defines it, shape (n,). The arguments are those of `compared`."""
-    if card.objects:
-        return np.array([box_loss(*each, card.objects, _MIN_PROBABILITY) for each in zip(outputs, y, strict=True)])
     total = np.zeros(len(x))
     for output, predicted, target, _ in compared(card, outputs, x, y):
         values = predicted.astype(np.float64)

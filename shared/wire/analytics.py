@@ -128,7 +128,7 @@ class AnalyticsQuery:
     @property
     def compares_means(self) -> bool:
         """Whether devices report the mean score of both the plan's model and the release."""
-        return self.compare is not None and self.compare.metric not in COUNTED
+        return self.compare is not None and self.release_counts is None
 
     @property
     def release_counts(self) -> CountQuery | None:

@@ -48,7 +48,7 @@ class Metric(StrEnum):
     RECALL = "recall"
     """The fraction of a class's targets that are found."""
     F1 = "f1"
-    """The harmonic mean of precision and recall."""
+    """The harmonic mean of precision and recall. It judges an object detector."""
     IOU = "iou"
     """Intersection over union of a class's targets and predictions (Jaccard index)."""
     AUC = "auc"
@@ -85,9 +85,9 @@ class Metric(StrEnum):
 PER_CLASS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metric.AUC)
 """The metrics that each class has."""
 COUNTED: Final = (*PER_CLASS, Metric.PERPLEXITY)
-"""The metrics that no model file computes. They follow from counts of predictions."""
-DETECTION_SCORES: Final = (AP50, Metric.PRECISION.value, Metric.RECALL.value)
-"""What an object detector has in addition to its loss. No real device reports these."""
+"""The metrics that no classifier's file computes. They follow from counts of predictions."""
+DETECTION_SCORES: Final = (Metric.F1.value, AP50, Metric.PRECISION.value, Metric.RECALL.value)
+"""What an object detector has in addition to its loss. Real devices report only the F1."""
 BASELINE_WARNINGS: Final = {
     Metric.ACCURACY: (
         "the model does not beat the trivial baseline (always answering the most frequent class). Train for more "
@@ -129,7 +129,7 @@ class Score:
         model reports a loss, so that is the score only if there is no other.
         """
         named = [each for each in Metric if each == (monitor or metrics.get(MONITOR))]
-        for kinds in [named] if named else [[Metric.ACCURACY, Metric.ERROR], [Metric.LOSS]]:
+        for kinds in [named] if named else [[Metric.ACCURACY, Metric.ERROR], [Metric.F1], [Metric.LOSS]]:
             for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):

@@ -36,10 +36,9 @@ def test_wrist_example_learns_activities_within_its_privacy_budget(tmp_path: Pat
     assert (ledger["participations"], ledger["left"]) == (10, 0)
 
 
-def test_robot_example_detects_an_obstacle_seen_only_by_other_robots(tmp_path: Path) -> None:
-    printed = follow("examples/robots.md", tmp_path)
-    before, after = (re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", text) for text in printed)
-    assert before[-1][1] != "cable"
-    assert [label for _, label, _ in after] == ["crate", "pole", "cable"]
-    boxes = np.array([(true.split(), found.split()) for true, _, found in after], float)
+def test_robot_example_learns_the_class_and_the_box(tmp_path: Path) -> None:
+    (printed,) = follow("examples/robots.md", tmp_path)
+    answers = re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", printed)
+    assert [label for _, label, _ in answers] == ["crate", "pole", "cable"]
+    boxes = np.array([(true.split(), found.split()) for true, _, found in answers], float)
     assert np.abs(boxes[:, 0] - boxes[:, 1]).mean() < 0.1

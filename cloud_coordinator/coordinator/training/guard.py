@@ -199,7 +199,7 @@ class DivergenceGuard:
         if state.step_limit is not None and not state.step_limit.applies_to(run):
             state = replace(state, step_limit=None)
         standing = state.standing
-        earlier_score = base.metrics.get(self._versions.card(base).metric.of_holdout)
+        earlier_score = base.metrics.get(_watched_metric(self._versions.card(base)).of_holdout)
         if state.stops and self._has_new_data(state, quality, used):
             _log.warning("round %d: the restored version scores as badly, so the data has changed", number)
             standing = Standing()
@@ -339,7 +339,7 @@ class DivergenceGuard:
         return Quality(
             version=base.version,
             on=MeasuredOn.TRAINING,
-            error=_error(card, meta.holdout_score),
+            error=_error(card, meta.holdout_loss if card.objects else meta.holdout_score),
             loss=meta.training_loss,
             examples=meta.examples,
             chance=0.0,
@@ -359,7 +359,7 @@ class DivergenceGuard:
             version=record.version,
             on=MeasuredOn.VALIDATION,
             accuracy=accuracy,
-            error=_error(card, record.metrics.get(card.metric)),
+            error=_error(card, record.metrics.get(_watched_metric(card))),
             loss=loss,
             examples=self._versions.evaluator.examples,
             chance=self._versions.evaluator.chance,
@@ -481,9 +481,14 @@ def _ruin(course: Course, score: Score | None, examples: int) -> str:
     return f"the {score.metric} on the validation set fell to {score.value:.3f}, and the best was {course.best:.3f}"
 
 
+def _watched_metric(card: ModelCard) -> Metric:
+    """Return the metric that shows divergence. F1 does not, because it can be 0 while a model learns well."""
+    return Metric.LOSS if card.objects else card.metric
+
+
 def _error(card: ModelCard, score: float | None) -> float | None:
     """Return a model's score if it is an error or a loss that can be compared by a factor."""
-    return score if card.metric.lower_is_better and score is not None and 0 < score < math.inf else None
+    return score if _watched_metric(card).lower_is_better and score is not None and 0 < score < math.inf else None
 
 
 def chance_of(card: ModelCard) -> float:

@@ -113,7 +113,10 @@ class RunMetrics:
         """
         unasked = set(() if custom else countable(self.card.output)) - {self.card.metric, *self.requested}
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
-        return row | ({MONITOR: self.monitor.value} if self.requested or self.config.early_stopping else {})
+        # Readers would take a custom evaluator's F1 for the score of a model that is judged by its loss.
+        if self.requested or self.config.early_stopping or (self.monitor is Metric.LOSS and Metric.F1 in row):
+            row[MONITOR] = self.monitor.value
+        return row
 
     def report(
         self, version: int, meta: MetaSum, sites: Mapping[str, MetaSum], validation: Measurement | None

@@ -1,4 +1,4 @@
-"""Choose what learns in an object detector: the last layers of each branch, without the filters of other classes."""
+"""Choose what learns in an object detector: the last layers of each class branch, without other classes' filters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fleetfed.models.autodiff.graph import File, Graph
 from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.layers import Layer, find_layers
 from fleetfed.models.importer.network import Network
-from fleetfed.models.importer.objects.families import Family, Yolo
+from fleetfed.models.importer.objects.families import Family
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -22,8 +22,10 @@ from fleetfed.shared.model.runtime import make_interpreter
 def choose_layers(network: Network, family: Family, depth: int, classes: Sequence[int]) -> list[Layer]:
     """Return the layers that learn in a network with settled shapes.
 
+    At a depth of 1, only the filters of these classes learn. A layer on which the boxes depend never learns.
+
     Raises:
-        ConfigError: the logits are not the outputs of layers that can learn.
+        ConfigError: the logits are not the outputs of layers that can learn, or a depth above 1 adds no layer.
     """
     last = _last_layers(network, 1)
     counts = [network.tensors[each.nodes[0].outputs[0]].shape[-1] for each in last]
@@ -32,12 +34,14 @@ def choose_layers(network: Network, family: Family, depth: int, classes: Sequenc
     filters = {}
     for layer, own in zip(last, numbers, strict=True):
         is_trained = np.isin(own, sources[:, list(classes)])
-        if isinstance(family, Yolo):
-            # Here, a filter for no class is for boxes. In an SSD's layer for classes, it is for the background.
-            is_trained |= ~np.isin(own, sources)
-        if not is_trained.all():
-            filters[layer.name] = tuple(np.flatnonzero(is_trained).tolist())
-    return [replace(each, filters=filters.get(each.name, ())) for each in _last_layers(network, depth)]
+        if is_trained.any():
+            filters[layer.name] = () if is_trained.all() else tuple(np.flatnonzero(is_trained).tolist())
+    box_outputs = [node.outputs[0] for layer in last if layer.name not in filters for node in layer.nodes]
+    box_nodes = {node.number for node in network.ending_at({str(tensor): tensor for tensor in box_outputs}).nodes}
+    layers = [layer for layer in _last_layers(network, depth) if layer.nodes[0].number not in box_nodes]
+    if depth > 1 and len(layers) == len(filters):
+        raise ConfigError("its class branches have only one layer each. Omit --last-layers")
+    return [replace(layer, filters=filters.get(layer.name, ())) for layer in layers]
 
 
 def _last_layers(network: Network, depth: int) -> list[Layer]:

@@ -28,17 +28,15 @@ class Ssd:
     """A file that ends in TFLite's post-processing operator (Liu et al. 2016).
 
     Attributes:
-        name, depth, rate: the family's name, the layers that learn in each branch, and Adam's learning rate.
-        batch: the default for the pictures of a step. It determines a device's memory.
+        name: the family's name.
+        epsilon: Adam's. With a YOLO's value, an SSD hardly learns.
         boxes, logits: the tensors that `decode` takes.
         outputs, scales: those of `Origin`.
-        objects: its classes, without names, and none of them trained.
+        objects: its classes, without names, and none of them trained. The threshold is the family's usual one.
     """
 
     name = "SSD"
-    depth = 1
-    rate = 3e-3
-    batch = 16
+    epsilon = 0.005
 
     def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
         settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
@@ -50,6 +48,7 @@ class Ssd:
         self.objects = Objects(
             classes=int(settings["num_classes"]),
             trained=(),
+            threshold=0.5,
             most_detections=min(int(settings["max_detections"]), MAX_DETECTIONS),
             min_score=max(float(settings["nms_score_threshold"]), 0.0),
             most_overlap=float(settings["nms_iou_threshold"]),
@@ -76,16 +75,14 @@ class Yolo:
     """A file whose only output has the shape (1, 4 + classes, candidates). `Ssd` documents the members."""
 
     name = "YOLOv8"
-    depth = 2
-    rate = 1e-3
-    batch = 4
+    epsilon = 0.05
 
     def __init__(self, network: Network, output: int, sigmoid: Node, picture: tuple[int, ...]) -> None:
         self.boxes = output
         self.logits = sigmoid.inputs[0]
         self.outputs = (output,)
         self.scales: tuple[float, ...] = (1.0,) * 4
-        self.objects = Objects(classes=network.tensors[output].shape[1] - 4, trained=())
+        self.objects = Objects(classes=network.tensors[output].shape[1] - 4, trained=(), threshold=0.25)
         self._height, self._width = picture[:2]
 
     def settle(self, run: Mapping[int, Array]) -> None:

@@ -27,7 +27,8 @@ def choose_classes(family: Family, names: tuple[str, ...], options: ImportOption
             f"it is an object detector ({family.name}), whose classes and objective are fixed. Omit --classes, "
             "--add-classes and --objective, or pass --output-tensor to reuse its backbone"
         )
-    objects = replace(family.objects, names=names)
+    threshold = options.threshold or family.objects.threshold
+    objects = replace(family.objects, names=names, threshold=threshold, trains_hidden_layers=options.last_layers > 1)
     choices = f"a number from 0 to {objects.classes - 1}"
     choices += f", or a name such as {first_names(names)}" if names else ", or a name from --label-file"
     if not options.train_classes and objects.classes > 1:
@@ -62,12 +63,13 @@ def make_program(
     return replace(raw, outputs=(output,), forward=forward), trainable.caching
 
 
-def describe_training(family: Family, objects: Objects, depth: int) -> str:
+def describe_training(family: Family, objects: Objects) -> str:
     """Return a note on what learns."""
     names = first_names([objects.name_of(each) for each in objects.trained])
-    layers = "last layer" if depth == 1 else f"last {depth} layers"
-    shared = "boxes" if depth == 1 else "boxes and scores"
+    others = "The boxes and the other classes keep their weights."
+    if objects.trains_hidden_layers:
+        others = "The scores of the other classes change too, because hidden layers learn."
     return (
-        f"It is an object detector ({family.name}). These classes learn, in the {layers} of each branch: {names}. "
-        f"Label all their objects. The {shared} of other classes can change too, because they share weights."
+        f"It is an object detector ({family.name}). These classes learn: {names}. Label all their objects. {others} "
+        f"Its score is F1 at a confidence of {objects.threshold:g}. If your application uses another, set --threshold."
     )

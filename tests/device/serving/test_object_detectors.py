@@ -45,7 +45,7 @@ def test_trained_release_finds_the_object_and_a_rollback_gives_the_original(tmp_
     best = current.detect(BLUE_CORNER)[0]
     assert current.classes[best["label"]] == "blue"
     assert best["box"] == pytest.approx([0.875, 0.125, 0.25, 0.25], abs=0.05)
-    assert device.about["metric"]["name"] == "loss"
+    assert device.about["metric"]["name"] == "f1"
     with pytest.raises(ConfigError, match=r"Use detect\(\)"):
         current.classify(BLUE_CORNER)
     device.offer(1, model(family).data, model(family).card)
@@ -63,7 +63,17 @@ def test_released_ssd_answers_through_its_post_processing_operator(tmp_path) -> 
     assert boxes[0] == pytest.approx([0, 0.75, 0.25, 1], abs=0.05)
 
 
-def test_version_full_of_false_alarms_is_held_back(tmp_path) -> None:
+@pytest.mark.parametrize("weights", [np.abs, lambda weights: -np.abs(weights)], ids=["false boxes", "no boxes"])
+def test_version_with_a_far_lower_f1_is_held_back(tmp_path, weights) -> None:
+    device = trained_device(tmp_path, "ssd")
+    before = released(device)
+    assert device.offer(3, changed(model(), weights), model().card).held_back == HeldBack.WORSE
+    assert released(device) == before
+
+
+def test_version_full_of_false_alarms_is_held_back_without_any_labeled_object(tmp_path) -> None:
+    x, y = squares(150)
+    np.savez(tmp_path / "data.npz", x=x, y=0 * y)
     built, device = model(), ReleaseHarness(tmp_path)
     device.offer(1, built.data, built.card)
     assert device.offer(2, changed(built, np.abs), built.card).held_back == HeldBack.WORSE

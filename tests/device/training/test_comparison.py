@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing import pumps
+from fleetfed_testing import object_detectors, pumps
+from fleetfed_testing.deployed import changed
 from fleetfed_testing.device_site import MODEL
 from fleetfed_testing.training_jobs import CARD, Fixed, job, signed, trained
 
@@ -115,6 +116,25 @@ def test_both_versions_are_scored_on_one_reading_of_a_sensor(
         assert result.comparison.examples == result.holdout_examples
         assert (result.comparison.candidate == result.comparison.release) == is_same_file
     assert trainer.data.at_hand(CARD) is not trainer.data.read(CARD)
+
+
+def test_object_detector_reports_both_f1_scores_without_counts(tmp_path: Path) -> None:
+    built = object_detectors.model()
+    model, release = tmp_path / "model", tmp_path / "release"
+    model.write_bytes(changed(built, np.abs))
+    release.write_bytes(built.data)
+    x, y = object_detectors.squares(50)
+    np.savez(tmp_path / "data.npz", x=x, y=0 * y)
+    table = {"identity": ".", "state": ".", "broker": {"host": "none"}, "data": {"path": "data.npz"}}
+    trainer = TfliteTrainer(config.build(DeviceConfig, table, where="test", base=tmp_path))
+    analytics = AnalyticsQuery(compare=ComparisonQuery(version=1, sha256=bytes(32), metric=Metric.F1))
+    purpose = EvaluatePurpose(model_version=2, model_sha256=bytes(32), metric=Metric.F1, analytics=analytics)
+    plan = signed(replace(job().plan.plan, purpose=purpose))
+    work = EvaluationJob(plan=plan, card=built.card, model=model, release=release, seed=[1])
+    result = work.work()(trainer, Signals())
+    assert not result.counts
+    assert result.comparison is not None
+    assert result.comparison.candidate < 0.5 < result.comparison.release == 1
 
 
 def test_masked_sum_weights_both_scores_by_examples() -> None:

@@ -83,3 +83,11 @@ def test_class_that_one_device_has_arrives_in_the_int8_file_of_a_running_fleet(t
     assert output_of(file) == (np.int8, [1, 11])
     assert np.mean(run_as_application(file, 1 - test).argmax(1) == 10) > 0.8
     assert np.mean(run_as_application(file, test).argmax(1) == labels) > 0.85
+
+
+@pytest.mark.parametrize(("names", "is_ignored"), [("ab", True), ("abc", False), ("abcd", False)])
+def test_nearby_label_file_that_fits_neither_class_count_is_reported(tmp_path, names: str, is_ignored: bool) -> None:
+    (tmp_path / "labels.txt").write_text("\n".join(names))
+    built = imported(classifier(), add_classes=1, nearby_labels=tmp_path / "labels.txt")
+    assert any("labels.txt is ignored" in note for note in built.notes) == is_ignored
+    assert bool(built.card.class_names) != is_ignored

@@ -14,7 +14,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained")
+pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained", "ignore:.*has learned little")
 
 TEST = squares(30, seed=9)
 
@@ -31,11 +31,13 @@ def simulated(family: str = "ssd", rounds: int = 3, **options) -> Run:
 def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, capsys) -> None:
     run = simulated(family, validation=TEST)
     scores = run.evaluate(*TEST)
-    assert scores == pytest.approx({name: run.history[-1][name] for name in ("loss", "ap50", "precision", "recall")})
+    assert scores == pytest.approx(
+        {name: run.history[-1][name] for name in ("loss", "f1", "ap50", "precision", "recall")}
+    )
     assert scores["ap50"] > 0.8
     assert f"ap50 {scores['ap50']:.4f}" in capsys.readouterr().out
     assert list(run.class_metrics()) == list(run.metrics.class_names) == ["red", "blue"]
-    assert ", loss " in repr(run)
+    assert ", f1 " in repr(run)
 
 
 def test_rounds_score_held_out_pictures_without_running_the_base_again() -> None:
@@ -45,7 +47,7 @@ def test_rounds_score_held_out_pictures_without_running_the_base_again() -> None
         first, _, last = simulated().history
     # The final comparison with the initial model runs the base once more on the 14 held-out pictures.
     assert sum(len(call.args[1]) for call in base.call_args_list) == 80 + 14
-    assert all(last[f"holdout_{name}"] > first[f"holdout_{name}"] for name in ("ap50", "precision", "recall"))
+    assert all(last[f"holdout_{name}"] > first[f"holdout_{name}"] for name in ("f1", "ap50", "precision", "recall"))
 
 
 def test_comparison_of_an_object_detector_has_ap50_in_each_row() -> None:
@@ -54,8 +56,15 @@ def test_comparison_of_an_object_detector_has_ap50_in_each_row() -> None:
     assert "ap50" in str(comparison)
 
 
+def test_more_layers_are_suggested_only_if_little_was_learned(recwarn) -> None:
+    simulated(rounds=5)
+    assert not [warning for warning in recwarn if "--last-layers" in str(warning.message)]
+    with pytest.warns(UserWarning, match="learned little.*--last-layers 2"):
+        simulated(rounds=1, max_steps=1)
+
+
 def test_metric_that_devices_would_count_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="report only the loss"):
+    with pytest.raises(ConfigError, match="report only f1 and loss"):
         simulated(monitor="recall")
 
 

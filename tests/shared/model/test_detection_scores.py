@@ -1,10 +1,19 @@
-"""Covers an object detector's AP50, precision and recall."""
+"""Covers an object detector's F1, AP50, precision and recall."""
+
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.detection_scores import match, measure_matches
+from fleetfed.shared.model.detection_scores import (
+    BoxCounts,
+    count_boxes,
+    f1_score,
+    linearized_f1,
+    match,
+    measure_matches,
+)
 from fleetfed.shared.model.detections import detect, labeled
 
 OBJECTS = Objects(classes=4, trained=(0, 1, 3), most_overlap=1.0)
@@ -52,13 +61,44 @@ def test_ap50_of_crowded_pictures_with_tied_scores_equals_that_of_pycocotools(se
 def test_duplicate_lowers_precision_and_a_faint_detection_counts_only_for_ap50() -> None:
     candidates = [[*LEFT, 0.9, 0, 0, 0], [*LEFT, 0.8, 0, 0, 0], [*RIGHT, 0.3, 0, 0, 0], [*RIGHT, 0, 0, 0.9, 0]]
     found = measured([candidates], [[[0, *LEFT], [0, *RIGHT], [2, *LEFT]]])
-    assert found.values == pytest.approx({"ap50": (51 + 50 * 2 / 3) / 101, "precision": 0.5, "recall": 0.5})
+    assert found.values == pytest.approx({"f1": 0.5, "ap50": (51 + 50 * 2 / 3) / 101, "precision": 0.5, "recall": 0.5})
     assert found.per_class["recall"] == (0.5, None, None)
 
 
-def test_picture_without_labels_gives_only_the_precision_of_its_false_alarm() -> None:
-    assert measured([[[*LEFT, 0.9, 0, 0, 0]]], np.zeros((1, 1, 5))).values == {"precision": 0}
+def test_picture_without_labels_has_no_ap50_and_no_recall() -> None:
+    assert measured([[[*LEFT, 0.9, 0, 0, 0]]], np.zeros((1, 1, 5))).values == {"f1": 0.5, "precision": 0}
 
 
 def test_label_without_any_detection_gives_scores_of_zero() -> None:
-    assert measured(np.zeros((1, 1, 8)), [[[1, *LEFT]]]).values == {"ap50": 0, "precision": 0, "recall": 0}
+    assert measured(np.zeros((1, 1, 8)), [[[1, *LEFT]]]).values == {"f1": 0, "ap50": 0, "precision": 0, "recall": 0}
+
+
+@pytest.mark.parametrize(("threshold", "expected"), [(0.25, (2, 1, 0)), (0.5, (1, 1, 1)), (0.95, (0, 0, 2))])
+def test_boxes_of_the_trained_classes_are_counted_at_the_threshold(threshold: float, expected: BoxCounts) -> None:
+    candidates = [[*LEFT, 0.9, 0, 0, 0], [*LEFT, 0, 0.8, 0, 0], [*RIGHT, 0.3, 0, 0, 0], [*RIGHT, 0, 0, 0.9, 0]]
+    labels = [[0, *LEFT], [0, *RIGHT], [2, *LEFT]]
+    assert count_boxes(np.array([candidates]), np.array([labels]), replace(OBJECTS, threshold=threshold)) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"),
+    [
+        ([(3, 0, 1), (0, 0, 0)], 6 / 7),
+        ([(3, 0, 1), (0, 5, 0)], 6 / 12),
+        ([(0, 0, 0), (0, 0, 0)], 1),
+        ([(0, 1, 0), (0, 0, 0)], 2 / 3),
+        ([(0, 1, 0), (0, 5, 0)], 1 / 4),
+    ],
+)
+def test_false_boxes_on_empty_pictures_lower_the_f1_with_and_without_labels(counts, expected: float) -> None:
+    pictures = [BoxCounts(*picture) for picture in counts]
+    assert f1_score(pictures) == pytest.approx(expected)
+    assert linearized_f1(pictures).mean() == pytest.approx(expected)
+
+
+def test_spread_of_the_linearized_f1_matches_a_bootstrap() -> None:
+    rng = np.random.default_rng(0)
+    counts = rng.poisson([1, 0.5, 0.5], (100, 3))
+    right, false, missed = rng.choice(counts, (2000, 100)).sum(axis=1).T
+    standard_error = linearized_f1([BoxCounts(*picture) for picture in counts]).std() / 10
+    assert standard_error == pytest.approx(np.std(2 * right / (2 * right + false + missed)), rel=0.1)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
 
 from fleetfed.shared.model.detections import overlaps
 from fleetfed.shared.model.runtime import make_interpreter
@@ -19,14 +18,11 @@ _NAMES = "person\ncar\ndog\n"
 
 def write_files(home: Path, pictures: int = 150) -> None:
     """Write the guide's files. Red squares are people, and green ones are cars."""
-    (home / "samples").mkdir(parents=True)
+    home.mkdir(parents=True, exist_ok=True)
     (home / "detect.tflite").write_bytes(ssd(metadata=metadata_with([0], [255])))
     (home / "labels.txt").write_text(_NAMES)
     for seed, name in enumerate(["test", *(f"cameras/camera-{number}" for number in range(1, 6))]):
         (write_export(home / name, *squares(pictures, seed)) / "classes.txt").write_text(_NAMES)
-    # The original finds nothing, so a square in a sample would be rehearsed as background.
-    for at, picture in enumerate(squares(16)[0] % 40):
-        Image.fromarray(picture).save(home / f"samples/{at}.png")
 
 
 def share_found(file: Path) -> float:

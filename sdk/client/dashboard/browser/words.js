@@ -52,7 +52,7 @@ const scoreOf = (named) => {
 
 function scoreOn(named, heldOut) {
   const monitor = named.monitor ?? shown.settings?.monitor;
-  for (const metric of [monitor, "accuracy", "error", "loss"].filter(Boolean)) {
+  for (const metric of [monitor, "accuracy", "error", "f1", "loss"].filter(Boolean)) {
     const prefix = heldOut ? "holdout_" : "";
     const value = named[prefix + metric];
     const baseline = named[`${prefix}baseline_${metric}`];

@@ -10,10 +10,10 @@ from fleetfed_testing.object_detectors import FAMILIES, NAMES, model, original, 
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.shared.data.rehearsal import measure_agreement, read_rehearsal
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.detections import agreement, detect
+from fleetfed.shared.model.detection_scores import count_boxes, f1_score
+from fleetfed.shared.model.detections import agreement, detect, overlaps
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.scores import imported_losses
 from fleetfed.shared.model.write_back import write_back
 
 PICTURES, Y = squares(64)
@@ -33,27 +33,51 @@ def released(built, file):
 
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.long
-def test_named_classes_learn_and_the_scores_of_the_other_stay_the_same(family) -> None:
-    built = imported(original(family), train_classes=["0", "2"], last_layers=1, input_range=(0, 1))
+def test_named_classes_learn_and_the_boxes_and_the_other_class_stay_the_same(family) -> None:
+    built = imported(original(family), train_classes=["0", "2"], input_range=(0, 1))
     pictures, y = squares(30, seed=1)
     y[y[..., 0] == 1] = 0
     before, after = (released(built, each).infer(pictures / np.float32(255)) for each in (built.data, trained(built)))
-    np.testing.assert_array_equal(after[..., 5], before[..., 5])
+    np.testing.assert_array_equal(after[..., [0, 1, 2, 3, 5]], before[..., [0, 1, 2, 3, 5]])
     after[..., 5] = 0
     assert built.card.objects
     assert agreement(before, y, built.card.objects) < 0.5 < 0.9 < agreement(after, y, built.card.objects)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_written_back_file_has_the_loss_of_the_trainable_one_also_for_equal_boxes(family) -> None:
+def test_loss_equals_its_definition_also_for_equal_boxes(family) -> None:
     built, y = model(family), Y.copy()
     y[:, 2] = y[:, 0]
     y[:, 2, 0] = 2 - y[:, 0, 0]
-    # Outside the file, a probability counts as at least 1 / 512. Small weights stay above that.
-    file = changed(built, lambda weights: weights * 0.3)
+    expected = 0.0
+    for candidates, target in zip(released(built, built.data).infer(X), y, strict=True):
+        scores = candidates[:, [4, 6]]
+        overlap = overlaps(candidates[:, :4], target[:, 1:])
+        fit = overlap * scores.max(axis=1, keepdims=True) ** 0.1
+        claims = overlap * (fit > 0.8 * fit.max(axis=0))
+        wanted = claims.max(axis=1, keepdims=True) * (target[claims.argmax(axis=1), :1] == [0, 2])
+        expected -= 0.1 * np.sum(wanted * np.log(scores) + (1 - wanted) * np.log(1 - scores))
+    with Model(built.data, built.card) as runtime:
+        assert runtime.evaluate(X, y).loss_sum == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.mark.parametrize("chunk", [1, 7])
+def test_score_is_the_f1_of_all_pictures_whatever_the_batches(chunk) -> None:
+    built = model()
+    assert built.card.objects
+    file = trained(built)
+    y = np.concatenate([Y[:30], 0 * Y[30:]])
+    expected = f1_score(count_boxes(released(built, file).infer(X), y, built.card.objects))
     with Model(file, built.card) as runtime:
-        expected = runtime.evaluate(X, y).loss_sum
-    assert imported_losses(built.card, released(built, file).infer(X), X, y).sum() == pytest.approx(expected, rel=1e-3)
+        assert 0.3 < runtime.evaluate(X, y, chunk=chunk).score_sum / len(X) == pytest.approx(expected)
+
+
+@pytest.mark.long
+def test_hidden_layers_change_the_other_class_but_never_the_boxes() -> None:
+    built = imported(yolo(), train_classes=["0", "2"], last_layers=9, input_range=(0, 1))
+    before, after = (released(built, file).infer(X) for file in (built.data, trained(built, epochs=2)))
+    np.testing.assert_array_equal(after[..., :4], before[..., :4])
+    assert not np.allclose(after[..., 5], before[..., 5])
 
 
 def test_detections_equal_those_of_the_post_processing_operator() -> None:
@@ -120,6 +144,8 @@ def test_card_with_a_filter_that_the_original_lacks_is_not_written_back() -> Non
         ("LOGISTIC", {"train_classes": ["person"]}, "no classes 'person'.*--label-file"),
         ("LOGISTIC", {"train_classes": ["3"]}, "from 0 to 2"),
         ("LOGISTIC", {"add_classes": 1}, "classes and objective are fixed"),
+        ("LOGISTIC", {"train_classes": ["0"], "last_layers": 2}, "only one layer each"),
+        ("LOGISTIC", {"threshold": 25}, "above 0 and below 1"),
         ("LOGISTIC", {"examples": PICTURES}, "Add --rehearse"),
         ("SOFTMAX", {"train_classes": ["0"]}, "SSD, but without sigmoid"),
     ],
