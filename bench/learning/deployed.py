@@ -6,6 +6,7 @@ version's written-back file, with the application's own preprocessing and thresh
 - right, false, of: the answers of the trained classes on test data, and the number of their labels.
 - F1, AP50: the scores of those answers. Only object detectors have an AP50.
 - others: right and false answers of the other classes. Without labels for them, the original's answers count as right.
+- gate: whether the devices' held-out scores would let the run's last candidate replace the original.
 
 DIRECTORY has ``cameras/``, ``deployed/``, ``mlperf-tiny/`` and ``cifar10-sample.npz``.
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import tempfile
 import warnings
 from collections.abc import Callable
@@ -41,6 +43,8 @@ from bench.support.deployed_jobs import (
     sound,
     thermal_wake_word,
 )
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.shared.wire.metric import worse_by
 
 ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
     "yolo/trucks": partial(detector, family=YOLO, pictures="trucks", label=7),
@@ -65,13 +69,30 @@ SLOW_ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
     "yolo-640/thermal-2-layers": partial(detector, family=YOLO_640, pictures="thermal", label=0, last_layers=2),
 }
 """These run only if --rows selects them."""
+MIN_AP50: Final = {
+    "yolo/cones": 0.4,
+    "ssd/thermal": 0.37,
+    "yolo/thermal-2-layers": 0.12,
+    "yolo-640/thermal-2-layers": 0.29,
+}
+"""The limits of the thermal YOLO rows are 0.12 above their originals. In addition, no row's F1 may fall."""
 
 
-def show(name: str, answers: Answers) -> None:
+def describe_gate(run: fleetfed.Run) -> str:
+    """Return the gate's decision. All devices take part in every round, so two rounds score the same examples."""
+    metric = run.card.metric
+    original, candidate = (run.history[index].get(metric.of_holdout) for index in (0, -1))
+    if original is None or candidate is None:
+        return "not compared"
+    passes = worse_by(original, candidate, metric) <= ReleaseConfig().tolerance
+    return f"{'passes' if passes else 'rejects'} ({original:.2f} to {candidate:.2f})"
+
+
+def show(name: str, answers: Answers, gate: str = "") -> None:
     ap50 = "" if np.isnan(answers.ap50) else f"{answers.ap50:.2f}"
     print(
         f"  {name:<10}{answers.right:7.1f}{answers.false:7.1f}{answers.labels:6.0f}{answers.f1:6.2f}{ap50:>6}"
-        f"{answers.others_right:15.1f}{answers.others_false:7.1f}",
+        f"{answers.others_right:15.1f}{answers.others_false:7.1f}  {gate}",
         flush=True,
     )
 
@@ -88,12 +109,14 @@ def main() -> None:
     if not names:
         parser.error("--rows matches no row. See --help for their names")
     warnings.filterwarnings("ignore", "the data lacks|.* was imported|.*have no class names|.*no picture has a box")
-    print(f"{'':<12}  right  false    of    F1  AP50  others: right  false")
+    print(f"{'':<12}  right  false    of    F1  AP50  others: right  false  gate")
+    missed = []
     for name in names:
         print(name)
         with tempfile.TemporaryDirectory(prefix="fleetfed-deployed-") as directory:
             job = rows[name](options.directory, Path(directory))
-            show("original", job.judge(job.file.read_bytes()))
+            original = job.judge(job.file.read_bytes())
+            show("original", original)
             start = fleetfed.build(job.file, **job.options)
             results = []
             for seed in options.seeds:
@@ -101,9 +124,14 @@ def main() -> None:
                     start, job.fleet, options.rounds or job.rounds, seed=seed, workers=1, progress=False
                 )
                 results.append(job.judge(run.to_tflite()))
-                show(f"seed {seed}", results[-1])
-            show("mean", Answers(*np.mean(results, axis=0)))
+                show(f"seed {seed}", results[-1], describe_gate(run))
+        mean = Answers(*np.mean(results, axis=0))
+        show("mean", mean)
+        if mean.f1 < original.f1 or mean.ap50 < MIN_AP50.get(name, 0):
+            missed.append(name)
     print(f"CPU time: {sum(os.times()[:4]) / 60:.1f} minutes")
+    if missed:
+        sys.exit(f"These rows miss a limit: {', '.join(missed)}")
 
 
 if __name__ == "__main__":

@@ -37,10 +37,11 @@ from fleetfed.device.training.supervisor import (
     TrainerProcess,
     run_on,
 )
-from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
+from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckError, Scores, Signals, overall_score
 from fleetfed.device.training.work import Calibrate, Measure, Tune, WriteBack
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.detection_scores import linearized_f1
 from fleetfed.shared.model.tensors import iterate_weights, map_file
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.metric import Metric, worse_by
@@ -330,7 +331,7 @@ class Releases:
         if before is None or old_card is None or not len(scores) or not _comparable(old_card, card):
             return scores
         known = before.about.get("metric")
-        mean = float(scores.mean())
+        mean = overall_score(scores)
         if known and worse_by(known["value"], mean, card.metric) <= self._tolerance:
             return scores
         # The data may have changed since the old version was measured, so both are compared on the same examples.
@@ -340,7 +341,7 @@ class Releases:
             return scores
         if len(old) == len(scores) and is_far_worse(old, scores, card.metric, tolerance=self._tolerance):
             detail = f"{card.metric} is {mean:.4g} on {len(old)} of this device's examples, but version "
-            raise HeldBackError(HeldBack.WORSE, f"{detail}{before.version} scores {float(old.mean()):.4g}")
+            raise HeldBackError(HeldBack.WORSE, f"{detail}{before.version} scores {overall_score(old):.4g}")
         return scores
 
     def _measure(self, card: ModelCard, path: Path, interrupted: Callable[[], bool]) -> Scores:
@@ -415,7 +416,7 @@ def describe(
         file = {"sha256": sha256, "bytes": len(written), "trainable_sha256": model.sha256.hex()}
     metric = None
     if len(scores):
-        metric = {"name": str(card.metric), "value": round(float(scores.mean()), 6), "examples": len(scores)}
+        metric = {"name": str(card.metric), "value": round(overall_score(scores), 6), "examples": len(scores)}
     return {
         "name": card.name,
         "version": model.version,
@@ -488,8 +489,12 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
         metric: the metric of the scores.
         tolerance: see `worse_by`.
     """
-    if worse_by(float(before.mean()), float(after.mean()), metric) <= tolerance:
+    if worse_by(overall_score(before), overall_score(after), metric) <= tolerance:
         return False
+    if before.ndim == 2:
+        # A picture with neither a label nor a detection is no evidence.
+        has_box = (before + after).any(axis=1)
+        before, after = linearized_f1(before[has_box]), linearized_f1(after[has_box])
     difference = after - before if metric.lower_is_better else before - after
     # Two examples are added, one for each version, with the largest difference that occurs. So a few examples, which
     # may all agree by chance, prove nothing: it takes about ten.

@@ -41,7 +41,7 @@ from fleetfed.shared.data.reading import READING
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.detection_scores import BoxCounts, count_boxes, linearized_f1
+from fleetfed.shared.model.detection_scores import count_boxes
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -385,7 +385,7 @@ def measure(
             with open_as_application(model, card, threads=threads, module=module) as runtime:
                 memory.release_clean_pages(card.parameters)
                 output = _evaluate(runtime, examples, batches, interrupted)
-            scores = output[:, 1]
+            scores = output[:, 1:] if card.objects else output[:, 1]
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, ValueError, RuntimeError) as error:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
@@ -397,11 +397,10 @@ def measure(
 def _evaluate(
     runtime: Model | OrdinaryModel, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]
 ) -> Scores:
-    """Return two numbers per example, shape (n, 2): one that is finite if the output is, and the score."""
+    """Return a row per example: a number that is finite if the output is, followed by its `Scores`."""
     chosen = np.linspace(0, len(examples) - 1, min(len(examples), MAX_EXAMPLES)).astype(np.intp)
-    found = np.empty((len(chosen), 2))
-    boxes: list[BoxCounts] = []
-    for index, example in enumerate(chosen):
+    rows: list[tuple[float, ...]] = []
+    for example in chosen:
         if interrupted():
             raise InterruptedCheckError
         one = np.array([example])
@@ -409,15 +408,13 @@ def _evaluate(
         if card.objects:
             x, y = examples.batch(one)
             output = runtime.infer(x, chunk=1)
-            found[index, 0] = output.sum()
-            boxes += count_boxes(output, y, card.objects)
+            (counts,) = count_boxes(output, y, card.objects)
+            rows.append((output.sum(), *counts))
         elif isinstance(runtime, Model) and card.signatures != INFERENCE:
-            found[index] = runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2]
+            rows.append(runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2])
         else:
             x, y = examples.batch(one)
             output = runtime.infer(x, chunk=1)
             score = imported_losses if card.metric is Metric.LOSS else score_examples
-            found[index] = part_of(output, card.output.name).sum(), score(card, output, x, y)[0]
-    if boxes:
-        found[:, 1] = linearized_f1(boxes)
-    return found
+            rows.append((part_of(output, card.output.name).sum(), score(card, output, x, y)[0]))
+    return np.array(rows, np.float64)

@@ -21,14 +21,20 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import FleetFedError, HeldBack
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.detection_scores import f1_score
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
-"""The card's metric for each example, shape (n,). For an object detector, these are values whose mean is its F1."""
+"""The card's metric for each example, shape (n,). For an object detector, it is the `BoxCounts`, shape (n, 3)."""
 LACKS_EVALUATE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
 """The end of a decline's detail. A device recognizes it in the reply of a FaaS function, so it must not change."""
+
+
+def overall_score(scores: Scores) -> float:
+    """Return the card's metric over all examples."""
+    return f1_score(scores) if scores.ndim == 2 else float(scores.mean())
 
 
 class HeldBackError(FleetFedError):

@@ -27,6 +27,7 @@ from fleetfed.device.training.trainer import (
     Trained,
     Trainer,
     TrainingTask,
+    overall_score,
 )
 from fleetfed.device.training.written_back import open_as_application, written_back
 from fleetfed.shared.aggregate.meta import Contribution
@@ -292,7 +293,7 @@ class Tune:
                 return tuned
             # Rounding can cost more than the tuning has gained.
             before, after = (
-                float(measure(each, self.card, examples[1], threads=1, interrupted=signals.cancelled).mean())
+                overall_score(measure(each, self.card, examples[1], threads=1, interrupted=signals.cancelled))
                 for each in (self.model, tuned.file)
             )
             tuned = replace(tuned, before=replace(tuned.before, score=before), after=replace(tuned.after, score=after))

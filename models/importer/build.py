@@ -191,8 +191,6 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
     if options.rehearse:
         examples, notes = read_examples(options.examples, inputs)
         built = attach_examples(built.with_notes(*notes), examples, data, network)
-    elif objects.trains_hidden_layers:
-        built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()
     return built
 

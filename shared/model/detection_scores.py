@@ -55,8 +55,8 @@ def _count(picture: Matches, objects: Objects) -> BoxCounts:
     return BoxCounts(right, len(shown) - right, labels - right)
 
 
-def f1_score(pictures: Sequence[BoxCounts]) -> float:
-    """Return the F1 of the total counts of at least one picture.
+def f1_score(pictures: Sequence[BoxCounts] | Array) -> float:
+    """Return the F1 of the total counts of n pictures, which have the shape (n, 3). n must be at least 1.
 
     Without any labeled object, F1 is always 0. The score is then ``1 / (1 + false boxes per picture)`` instead.
     """
@@ -64,7 +64,7 @@ def f1_score(pictures: Sequence[BoxCounts]) -> float:
     return float(numerators.sum() / denominators.sum())
 
 
-def linearized_f1(pictures: Sequence[BoxCounts]) -> NDArray[np.float64]:
+def linearized_f1(pictures: Sequence[BoxCounts] | Array) -> NDArray[np.float64]:
     """Return one value per picture. Their mean is `f1_score`, and their spread gives its standard error.
 
     This is the Taylor linearization of a ratio (Woodruff 1971). A single value can be below 0 or above 1.
@@ -74,7 +74,7 @@ def linearized_f1(pictures: Sequence[BoxCounts]) -> NDArray[np.float64]:
     return np.asarray(score + (numerators - score * denominators) / denominators.mean())
 
 
-def _f1_terms(pictures: Sequence[BoxCounts]) -> tuple[Array, Array]:
+def _f1_terms(pictures: Sequence[BoxCounts] | Array) -> tuple[Array, Array]:
     right, false, missed = np.array(pictures).T
     if not (right + missed).any():
         return np.ones(len(pictures)), 1 + false

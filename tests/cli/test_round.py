@@ -48,8 +48,8 @@ def full_status(state: str, history: list[dict[str, Any]]) -> RoundStatus:
 
 def test_status_line_of_an_object_detector_has_its_loss_and_its_scores() -> None:
     now = {name: value for name, value in MADE.items() if name != "holdout_accuracy"}
-    now |= {"loss": 0.5, "ap50": 0.4, "precision": 0.75, "recall": 0.25}
-    assert round.status_line(status(now)).endswith(", loss 0.5, ap50 0.4000, precision 0.7500, recall 0.2500")
+    now |= {"loss": 0.5, "f1": 0.375, "ap50": 0.4, "precision": 0.75, "recall": 0.25}
+    assert round.status_line(status(now)).endswith(", f1 0.3750, ap50 0.4000, precision 0.7500, recall 0.2500")
 
 
 def test_status_line_of_a_finished_round_shows_its_contributors() -> None:

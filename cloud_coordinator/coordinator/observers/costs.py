@@ -51,7 +51,8 @@ class CostObserver(Observer):
         store.add_costs(record.number, used, keep=self.context.config.costs.keep_rounds)
         # Devices measure a version in the round after it was made.
         for after, before in pairwise(self.versions.recent[:3] if result.reports else ()):
-            if after.round and (gained := gain(before.metrics, after.metrics)) is not None:
+            gained = gain(before.metrics, after.metrics, result.plan.model.metric)
+            if after.round and gained is not None:
                 store.share_gain(after.round, gained / after.contributors)
         return Findings()
 
@@ -93,12 +94,11 @@ def _by_row(members: Iterable[UpdateHeader]) -> dict[tuple[str, str], list[Updat
     return groups
 
 
-def gain(before: Mapping[str, float], after: Mapping[str, float]) -> float | None:
-    """Return by how much accuracy rose, or the error fell, between the metrics of two versions; None if not known."""
-    for metric in Metric:
-        for name in (metric, metric.of_holdout):
-            if name in before and name in after:
-                return before[name] - after[name] if metric.lower_is_better else after[name] - before[name]
+def gain(before: Mapping[str, float], after: Mapping[str, float], metric: Metric) -> float | None:
+    """Return by how much a metric has improved between two versions, on the same data; None if that is not known."""
+    for name in (metric, metric.of_holdout):
+        if name in before and name in after:
+            return before[name] - after[name] if metric.lower_is_better else after[name] - before[name]
     return None
 
 

@@ -137,15 +137,21 @@ class ModelRegistry:
         is_of_round = version is not None and version.origin is Origin.ROUND
         if not is_of_round and is_untrained(*self.unpack(record.release)):
             return "is untrained"
-        # One device may have falsified its scores. A later comparison with the active release overrules them.
-        active = self.releases.active
-        later = active.decision.scores if active and active.decision else None
-        if later and later.release_version == record.release.version and not later.is_far_better:
+        if self._has_scored_well_since(record.release):
             return ""
         if record.decision is not None and record.decision.is_unusable:
             return f"is unusable: {record.decision.rejection}"
         guessing = "" if version is None else self.guessing(version)
         return guessing and f"is unusable: {guessing}"
+
+    def _has_scored_well_since(self, release: Release) -> bool:
+        """Return whether the comparison with the active release overrules an earlier held-out score, perhaps a lie."""
+        active = self.releases.active
+        scores = active.decision.scores if active and active.decision else None
+        if scores is None or not scores.held_out or scores.release_version != release.version or scores.is_far_better:
+            return False
+        _, card = self.unpack(release)
+        return scores.metric is not Metric.ACCURACY or not is_guessing(scores.release, chance_of(card))
 
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""

@@ -8,9 +8,11 @@ from fleetfed_testing.object_detectors import FAMILIES, NAMES, model, original, 
 import fleetfed
 from fleetfed.device import CurrentModel
 from fleetfed.device.config import PersonalConfig
+from fleetfed.device.serving.release import is_far_worse
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.wire.metric import Metric
 from tests.device.serving.test_release import ReleaseHarness
 from tests.device.serving.test_written_back import released
 
@@ -78,6 +80,14 @@ def test_version_full_of_false_alarms_is_held_back_without_any_labeled_object(tm
     device.offer(1, built.data, built.card)
     assert device.offer(2, changed(built, np.abs), built.card).held_back == HeldBack.WORSE
     assert released(device) == original("ssd")
+
+
+def test_one_object_among_empty_pictures_proves_a_flood_but_not_a_miss() -> None:
+    before = np.array([(1, 0, 0)] + [(0, 0, 0)] * 49, float)
+    missed = before[:, ::-1]
+    flooded = np.add(before, (0, 1, 0))
+    assert not is_far_worse(before, missed, Metric.F1, tolerance=0.05)
+    assert is_far_worse(before, flooded, Metric.F1, tolerance=0.05)
 
 
 def test_personal_layers_of_an_object_detector_are_written_back(tmp_path) -> None:

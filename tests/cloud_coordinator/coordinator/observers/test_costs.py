@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fleetfed.cloud_coordinator.coordinator.config import CostConfig
 from fleetfed.cloud_coordinator.coordinator.observers.costs import gain, priced
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.update import Usage
 
 HOUR = 3_600_000
@@ -18,5 +19,6 @@ def test_energy_and_money_are_computed_from_usage_and_prices() -> None:
 
 
 def test_gain_compares_only_the_same_metric_on_the_same_data() -> None:
-    assert gain({"error": 3, "holdout_error": 1}, {"error": 2, "holdout_error": 5}) == 1
-    assert gain({"holdout_accuracy": 0.5}, {"accuracy": 0.9}) is None
+    assert gain({"error": 3, "holdout_error": 1}, {"error": 2, "holdout_error": 5}, Metric.ERROR) == 1
+    assert gain({"holdout_accuracy": 0.5}, {"accuracy": 0.9}, Metric.ACCURACY) is None
+    assert gain({"loss": 4, "f1": 0.75}, {"loss": 1, "f1": 0.5}, Metric.F1) == -0.25

@@ -315,6 +315,16 @@ async def test_a_lie_that_has_stopped_does_not_prevent_a_rollback(unguarded: Fle
     assert named(unguarded.world) == [3]
 
 
+async def test_a_rollback_does_not_lead_to_a_guessing_release_near_the_active_one(unguarded: Fleet) -> None:
+    await score(unguarded, 0.9, 0.9, 0.25)
+    await unguarded.world.ask(Command.RELEASE_PROMOTE, version=3)
+    await score(unguarded, 0.4, 0.4)
+    assert ((await unguarded.world.ask(Command.RELEASE_ROLLBACK)).error, named(unguarded.world)) == (
+        "nothing_before",
+        [5],
+    )
+
+
 class RareFaultEvaluator(ScriptedEvaluator):
     """The release never finds the fault. Each candidate finds it, at the price of some false alarms."""
 

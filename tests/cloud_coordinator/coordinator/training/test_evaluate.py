@@ -6,8 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing import pumps
 
-from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.models import zoo
 from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.data.config import DataConfig
@@ -45,6 +46,13 @@ def test_inference_only_export_has_the_accuracy_of_its_source(tmp_path: Path) ->
         "baseline_accuracy": 0.1,
         "accuracy": pytest.approx(it.evaluate(MODEL.data, MODEL.card)["accuracy"]),
     }
+
+
+def test_fault_classifier_that_always_answers_normal_has_a_balanced_accuracy_of_one_half(tmp_path: Path) -> None:
+    silent = pumps.scaled(pumps.model("classifier"), 0)
+    log = pumps.write_log(tmp_path / "log.csv", pumps.rows(600), ["normal"] * 570 + ["worn"] * 30)
+    scores = validate(Evaluator(DataConfig(path=log)), silent.data, silent.card).values
+    assert scores["balanced_accuracy"] == 0.5 < scores["accuracy"]
 
 
 def test_data_that_does_not_fit_the_model_is_rejected(tmp_path: Path) -> None:
