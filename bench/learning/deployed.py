@@ -121,7 +121,13 @@ def main() -> None:
             results = []
             for seed in options.seeds:
                 run = fleetfed.simulate(
-                    start, job.fleet, options.rounds or job.rounds, seed=seed, workers=1, progress=False
+                    start,
+                    job.fleet,
+                    options.rounds or job.rounds,
+                    seed=seed,
+                    workers=1,
+                    progress=False,
+                    allow_low_score=job.starts_at_chance,
                 )
                 results.append(job.judge(run.to_tflite()))
                 show(f"seed {seed}", results[-1], describe_gate(run))

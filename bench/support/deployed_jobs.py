@@ -50,6 +50,7 @@ class Job(NamedTuple):
     fleet: Path
     rounds: int
     judge: Callable[[bytes], Answers]
+    starts_at_chance: bool = False
 
 
 class Family(NamedTuple):
@@ -140,7 +141,8 @@ def thermal_wake_word(source: Path, directory: Path) -> Job:
     is_training = np.isin(data["altitude"], THERMAL_ALTITUDES_METERS)
     _write_classes(directory, x[is_training], y[is_training])
     file = source / "mlperf-tiny/vww_96_int8.tflite"
-    return Job(file, {}, directory / "fleet", 5, partial(_judge_classes, file, x[~is_training], y[~is_training], (1,)))
+    judge = partial(_judge_classes, file, x[~is_training], y[~is_training], (1,))
+    return Job(file, {}, directory / "fleet", 5, judge, starts_at_chance=True)
 
 
 def added_class(source: Path, directory: Path, *, rehearses: bool) -> Job:
