@@ -11,7 +11,7 @@ from ai_edge_litert.schema_py_generated import ActivationFunctionType as Activat
 
 from fleetfed.models.autodiff.functions import clip, tanh
 from fleetfed.models.autodiff.graph import Graph
-from fleetfed.models.autodiff.tensor import HUGE, Tensor
+from fleetfed.models.autodiff.tensor import HUGE, Tensor, unary
 from fleetfed.models.importer.network import LSTM, Network, Node
 from fleetfed.models.importer.rules import RULES, Call
 from fleetfed.models.importer.rules.shapes import PASSING
@@ -27,6 +27,8 @@ _SATURATING: Final = frozenset(
     | {"RELU", "CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", "BATCH_MATMUL"}
 )
 """The operators whose results can leave the range of a quantized output."""
+_ROUNDING: Final = _SATURATING | {"LOGISTIC", "SOFTMAX", "TANH"}
+"""The operators whose results can lie between the steps of a quantized output."""
 _INDICES: Final = {"GATHER": 1, "EMBEDDING_LOOKUP": 0}
 """Which input of a lookup holds the indices."""
 
@@ -43,6 +45,7 @@ class Replay:
         weight: returns a tensor that is trained, by its number; None for all others.
         before_activation: may change the result of an operator before its fused activation.
         unclipped: the tensors that may leave their quantized range.
+        rounded: the tensors that are rounded as in the original, if it quantizes them. No gradient passes them.
     """
 
     def __init__(
@@ -53,12 +56,14 @@ class Replay:
         weight: Callable[[int], Tensor | None] = lambda _: None,
         before_activation: Callable[[Node, Tensor], Tensor] = lambda _, y: y,
         unclipped: Collection[int] = (),
+        rounded: Collection[int] = (),
     ) -> None:
         self._network = network
         self._graph = graph
         self._weight = weight
         self._before_activation = before_activation
         self._unclipped = unclipped
+        self._rounded = rounded
         self._known: dict[int, Tensor] = {}
         self._integers: dict[int, Tensor] = {}
 
@@ -70,7 +75,7 @@ class Replay:
                 self._integers[number] = x
                 x = x.apply("CAST", shape=x.shape)
             if number in self._network.inputs.values():
-                x = clip(x, *stored.limits)
+                x = self._round(number, clip(x, *stored.limits))
             self._known[number] = x.reshape(-1, *stored.shape)
 
     def compute(self, tensors: Iterable[int]) -> list[Tensor]:
@@ -140,7 +145,15 @@ class Replay:
         elif node.kind in _SATURATING and stored.limits[0] == 0:
             low = 0.0
         # A quantizer rounds the range of a ReLU6, which has a faster operator.
-        return clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)
+        y = clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)
+        return self._round(number, y) if node.kind in _ROUNDING else y
+
+    def _round(self, number: int, y: Tensor) -> Tensor:
+        grid = self._network.tensors[number].grid
+        if grid is None or number not in self._rounded:
+            return y
+        step = float(grid.scale.max())
+        return unary("ROUND", y / step) * step
 
 
 def _source_of_indices(network: Network, tensor: int) -> int:

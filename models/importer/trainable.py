@@ -36,6 +36,7 @@ class Trainable:
         normalizations: the weights of restored batch normalization; see `normalization.restore`.
         gains: a factor for some tensors, which replaces that of `gain_of`.
         most_features: the limit on what devices cache for one example.
+        rounds_base: whether the frozen layers round their results as the quantized original does.
 
     Attributes:
         caching: how often the frozen layers run, and why; empty if there are none.
@@ -54,6 +55,7 @@ class Trainable:
         normalizations: Mapping[str, Weight],
         gains: Mapping[int, float],
         most_features: int = USUAL_FEATURES,
+        rounds_base: bool = False,
     ) -> None:
         self._most_features = most_features
         self._network = network
@@ -66,6 +68,8 @@ class Trainable:
         for layer in layers:
             self._add(layer, normalizations, gains)
         self._unclipped = _unclipped_tensors(network, ends)
+        frozen = network.following(network.inputs.values()) - network.following(self._trained)
+        self._rounded = frozen if rounds_base else set()
         self._features, self.caching = self._find_features()
 
     def program(self) -> Program:
@@ -111,7 +115,12 @@ class Trainable:
             return variables.normalize(self._normalized[node.number], y) if node.number in self._normalized else y
 
         replay = Replay(
-            self._network, variables.graph, weight=weight, before_activation=normalize, unclipped=self._unclipped
+            self._network,
+            variables.graph,
+            weight=weight,
+            before_activation=normalize,
+            unclipped=self._unclipped,
+            rounded=self._rounded,
         )
         replay.feed(self._by_number(feeds))
         if FEATURES in feeds:
@@ -163,7 +172,7 @@ class Trainable:
             return None
 
         def features(graph: Graph, feeds: Mapping[str, Tensor]) -> Tensor:
-            replay = Replay(self._network, graph, unclipped=self._unclipped)
+            replay = Replay(self._network, graph, unclipped=self._unclipped, rounded=self._rounded)
             replay.feed(self._by_number(feeds))
             return concatenate([each.reshape(graph.examples, -1) for each in replay.compute(self._features)], 1)
 

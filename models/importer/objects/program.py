@@ -53,7 +53,10 @@ def make_program(
     """Return the program, and `Trainable.caching`."""
     tensors = family.boxes, family.logits
     ends = [End(output=Output(shape=network.tensors[each].shape[1:]), tensor=each, scores=each) for each in tensors]
-    trainable = Trainable(network, inputs, ends, layers, normalizations={}, gains={}, most_features=MAX_FEATURES)
+    # Rounding can change the features so much that a head which has learned on exact ones finds nothing in the release.
+    trainable = Trainable(
+        network, inputs, ends, layers, normalizations={}, gains={}, most_features=MAX_FEATURES, rounds_base=True
+    )
     raw = trainable.program()
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:

@@ -35,6 +35,12 @@ class _Detector(Writer):
             colors = np.tile(30 * np.eye(3) - 10, (8, 1))[:, None, None] / step**2
             self.features.append(self.conv(0, np.broadcast_to(colors, (24, step, step, 3)), -5, cells, relu=True))
 
+    def round_features(self, step: float) -> None:
+        for index, cells in enumerate(_GRIDS):
+            shape = (1, cells, cells, 24)
+            quantized = self.quantize(self("QUANTIZE", self.features[index], shape=shape), step, 0)
+            self.features[index] = self("DEQUANTIZE", quantized, shape=shape)
+
     def conv(self, x: int, kernel: Any, bias: float, cells: int, *, relu: bool = False) -> int:
         weights = kernel.astype(np.float32), self._rng.normal(bias, 0.01, len(kernel)).astype(np.float32)
         settings = {"strideW": kernel.shape[1], "strideH": kernel.shape[1], "fusedActivationFunction": int(relu)}
@@ -57,8 +63,10 @@ def _anchors() -> Any:
     return np.array(rows, np.float32)
 
 
-def ssd(squash: str = "LOGISTIC", *, metadata: bytes = b"") -> bytes:
+def ssd(squash: str = "LOGISTIC", *, metadata: bytes = b"", feature_step: float = 0) -> bytes:
     write = _Detector()
+    if feature_step:
+        write.round_features(feature_step)
     offsets, logits = write.branches(4, 0, 0.01), write.branches(1 + len(NAMES), -3, 0.05)
     scores = write(squash, logits, shape=(1, _CANDIDATES, 1 + len(NAMES)))
     first = write("CUSTOM", offsets, scores, _anchors(), shape=())

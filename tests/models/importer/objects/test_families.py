@@ -80,6 +80,14 @@ def test_hidden_layers_change_the_other_class_but_never_the_boxes() -> None:
     assert not np.allclose(after[..., 5], before[..., 5])
 
 
+def test_head_learns_on_the_rounded_features_of_a_quantized_file() -> None:
+    built = imported(ssd(feature_step=10), train_classes=["0", "2"], input_range=(0, 1))
+    file = trained(built, epochs=3)
+    with Model(file, built.card) as runtime:
+        for x in (X, runtime.after_base(X)):
+            np.testing.assert_allclose(runtime.infer(x), released(built, file).infer(X), atol=1e-4)
+
+
 def test_detections_equal_those_of_the_post_processing_operator() -> None:
     built = model("ssd")
     assert built.card.objects
