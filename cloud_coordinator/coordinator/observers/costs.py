@@ -51,7 +51,7 @@ class CostObserver(Observer):
         store.add_costs(record.number, used, keep=self.context.config.costs.keep_rounds)
         # Devices measure a version in the round after it was made.
         for after, before in pairwise(self.versions.recent[:3] if result.reports else ()):
-            gained = gain(before.metrics, after.metrics, result.plan.model.metric)
+            gained = gain(before.metrics, after.metrics, self.versions.card(self.versions.recent[0]).metric)
             if after.round and gained is not None:
                 store.share_gain(after.round, gained / after.contributors)
         return Findings()
