@@ -74,9 +74,9 @@ def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array
 
 def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
     """Return one picture's detections at the threshold, as if they were its labels."""
-    found = detect(candidates, objects, objects.threshold)[:MAX_BOXES]
+    detections = detect(candidates, objects, objects.threshold)[:MAX_BOXES]
     target = np.zeros((MAX_BOXES, 5), np.float32)
-    target[: len(found)] = np.column_stack([found["label"], found["box"]])
+    target[: len(detections)] = np.column_stack([detections["label"], detections["box"]])
     return target
 
 
