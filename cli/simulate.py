@@ -74,7 +74,7 @@ def simulate(
 
     MODEL is the name of a built-in model, a .keras file, a .tflite file, or a .toml file that describes channels. DATA
     is `digits`, a file, or a directory with one file, log or subdirectory per device. Part of the data is used as the
-    validation set, except of logs and for detectors. Choose the server optimizer with --set server=NAME.
+    validation set, except for logs and anomaly detectors. Choose the server optimizer with --set server=NAME.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")

@@ -93,19 +93,20 @@ class Description:
 
     def object_names(self, classes: int) -> tuple[str, ...]:
         """Return an object detector's class names, if any. Raise `ConfigError` if the given ones do not fit."""
-        names = tuple(self._options.class_names)
         earlier_notes = len(self.notes)
-        # TensorFlow's label maps begin with the background.
+        names = _without_background(tuple(self._options.class_names), classes)
+        packed: tuple[str, ...] = ()
         for count in (classes + 1, classes):
-            if not names:
-                del self.notes[earlier_notes:]
-                names = self._packed_names(-1, count) or self._nearby_names(count)
-        if len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background"):
-            names = names[1:]
+            packed = packed or _without_background(self._packed_names(-1, count), classes)
+        if packed or names:
+            del self.notes[earlier_notes:]
+        names = names or packed or _without_background(self._nearby_names(classes, classes + 1), classes)
         reasons = self.notes[earlier_notes:]
         if reasons and not names and not all(map(str.isdecimal, self._options.train_classes)):
-            raise ConfigError(f"it has no class names. {' '.join(reasons)} Pass --label-file, or the classes' numbers")
+            raise ConfigError(f"it has no class names. {reasons[-1]} Pass --label-file, or the classes' numbers")
         check_names(self._options.name, names, classes)
+        if len(packed) == classes:
+            _check_order(names, packed)
         return names
 
     def label_grown_file(self, grown: bytes) -> tuple[bytes, tuple[str, ...]]:
@@ -128,11 +129,7 @@ class Description:
         check_names(options.name, names, new_count)
         if not all(name and name.isprintable() for name in names[old_count:]):
             raise ConfigError("the name of a new class is empty or has a control character. Choose another name")
-        for number, (name, old) in enumerate(zip(names, old_names, strict=False)):
-            if name != old and name in old_names:
-                raise ConfigError(
-                    f"its class {number} is {old!r}, not {name!r}. List the old classes first, in their order"
-                )
+        _check_order(names, old_names)
         added = names[old_count:] or tuple(map(str, range(old_count, new_count)))
         if old_names and not names:
             names = old_names + added
@@ -160,7 +157,7 @@ class Description:
             self.notes.append(f"The packed label file is ignored: {error}.")
             return ()
 
-    def _nearby_names(self, classes: int, grown_classes: int | None = None) -> tuple[str, ...]:
+    def _nearby_names(self, classes: int, other_count: int | None = None) -> tuple[str, ...]:
         path = self._options.nearby_labels
         if path is None or path.is_symlink() or not path.is_file():
             return ()
@@ -169,11 +166,26 @@ class Description:
         except ConfigError as error:
             self.notes.append(f"{error}.")
             return ()
-        if len(names) not in (classes, grown_classes):
+        if len(names) not in (classes, other_count):
             self.notes.append(f"{path} is ignored, because it has {len(names):,} names for {classes:,} classes.")
             return ()
         self.notes.append(f"The class names come from {path}, which is next to the model.")
         return names
+
+
+def _without_background(names: tuple[str, ...], classes: int) -> tuple[str, ...]:
+    """Drop the first line of a TensorFlow label map."""
+    has_background = len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background")
+    return names[1:] if has_background else names
+
+
+def _check_order(names: tuple[str, ...], old_names: tuple[str, ...]) -> None:
+    """Raise `ConfigError` if a name has moved, because it would train another output. Renaming a class is allowed."""
+    for number, (name, old) in enumerate(zip(names, old_names, strict=False)):
+        if name != old and name in old_names:
+            raise ConfigError(
+                f"its class {number} is {old!r}, not {name!r}. List the old classes first, in their order"
+            )
 
 
 def _main_end(ends: list[End]) -> End:

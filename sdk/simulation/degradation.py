@@ -47,7 +47,7 @@ def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
     if objects and not objects.trains_hidden_layers and scores[Metric.F1] < _MIN_USEFUL_F1:
         return [
             f"the object detector has learned little: its f1 is {scores[Metric.F1]:.2f} on {examples}. Train for more "
-            "rounds. For another kind of sensor, such as a thermal camera, build a YOLO with --last-layers 2. That "
-            "also changes the other classes. See docs/how-to/object-detectors.md"
+            "rounds. If it is a YOLO on another kind of sensor, such as a thermal camera, build it with "
+            "--last-layers 2. That also changes the other classes. See docs/how-to/object-detectors.md"
         ]
     return []

@@ -25,7 +25,8 @@ def choose_classes(family: Family, names: tuple[str, ...], options: ImportOption
     if options.has_new_head or options.objective:
         raise ConfigError(
             f"it is an object detector ({family.name}), whose classes and objective are fixed. Omit --classes, "
-            "--add-classes and --objective, or pass --output-tensor to reuse its backbone"
+            "--add-classes and --objective, or pass --output-tensor to reuse its backbone. To teach it a new class, "
+            "rename an unneeded one with --label-file (docs/how-to/object-detectors.md)"
         )
     threshold = options.threshold or family.objects.threshold
     objects = replace(family.objects, names=names, threshold=threshold, trains_hidden_layers=options.last_layers > 1)
@@ -36,13 +37,14 @@ def choose_classes(family: Family, names: tuple[str, ...], options: ImportOption
             f"it is an object detector ({family.name}), and would unlearn each class that the devices do not label. "
             f"Name each class that they label with `fleetfed model build --train-class`: {choices}"
         )
+    renaming = ". For a new class, rename an unneeded one with --label-file" if names else ""
     trained = set()
     for given in options.train_classes or ("0",):
         found = [number for number, name in enumerate(names) if name.casefold() == given.casefold()]
         if not found and given.isdecimal() and int(given) < objects.classes:
             found = [int(given)]
         if len(found) != 1:
-            raise ConfigError(f"it has {len(found) or 'no'} classes {given!r}. Pass {choices}")
+            raise ConfigError(f"it has {len(found) or 'no'} classes {given!r}. Pass {choices}{renaming}")
         trained.update(found)
     return replace(objects, trained=tuple(sorted(trained)))
 

@@ -1,5 +1,7 @@
 """Tiny object detectors of both families import, learn the named classes, and are written back."""
 
+import io
+import zipfile
 from dataclasses import replace
 
 import numpy as np
@@ -161,3 +163,14 @@ def test_card_with_a_filter_that_the_original_lacks_is_not_written_back() -> Non
 def test_file_or_options_that_do_not_fit_are_rejected(squash, options, message) -> None:
     with pytest.raises(ConfigError, match=message):
         imported(ssd(squash), **options)
+
+
+def test_packed_class_may_be_renamed_but_not_moved() -> None:
+    file = io.BytesIO(ssd("LOGISTIC"))
+    with zipfile.ZipFile(file, "a") as packed:
+        packed.writestr("labels.txt", "???\ncar\nhydrant\ndog")
+    objects = imported(file.getvalue(), class_names=["car", "cone", "dog"], train_classes=["cone"]).card.objects
+    assert objects
+    assert objects.trained == (1,)
+    with pytest.raises(ConfigError, match="class 1 is 'hydrant', not 'car'"):
+        imported(file.getvalue(), class_names=["cone", "car", "dog"], train_classes=["cone"])
