@@ -22,6 +22,8 @@ _DOUBLINGS: Final = 16
 _YIELD: Final = 10.0
 _MAX_YIELD: Final = 900.0
 """Seconds to leave the connection to another program with the same identity: the first time, and at most."""
+_BRIEF_REFUSAL_SECONDS: Final = 60.0
+_MAX_REFUSED_PAUSE_SECONDS: Final = 900.0
 _PEACE: Final = 3600.0
 """Seconds that a connection must last until such a fight is over."""
 
@@ -43,6 +45,7 @@ class Backoff:
         self._attempt = 0
         self._taken_over = 0
         self._yields = False
+        self._refused_seconds = 0.0
 
     @property
     def bound(self) -> float:
@@ -60,6 +63,18 @@ class Backoff:
         self._attempt += 1
         return delay
 
+    def delay_after_refusal(self) -> float:
+        """Return a delay that grows with the time for which the broker has refused the client, up to 15 minutes.
+
+        Each attempt costs a TLS handshake, and a refusal that has lasted a minute rarely ends soon.
+        """
+        delay = self.delay()
+        if self._refused_seconds >= _BRIEF_REFUSAL_SECONDS:
+            longest = min(self._refused_seconds, _MAX_REFUSED_PAUSE_SECONDS)
+            delay = self._rng.uniform(longest / 2, longest)
+        self._refused_seconds += delay
+        return delay
+
     def timed_out(self) -> None:
         """Record an attempt that timed out. The broker may be overloaded, so the bound rises to the cap at once."""
         self._attempt = _DOUBLINGS + 1
@@ -75,6 +90,7 @@ class Backoff:
             self._taken_over = 0
         if seconds >= STABLE:
             self._attempt = 0
+            self._refused_seconds = 0.0
         if taken_over:
             self._taken_over += 1
             self._yields = True

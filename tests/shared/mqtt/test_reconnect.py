@@ -161,3 +161,12 @@ def test_explicit_protocol_setting_disables_fallback() -> None:
     assert not five.closed()
     assert not five.rejected(ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
     assert five.version5()
+
+
+def test_lasting_refusal_slows_the_attempts_until_a_connection_lasts() -> None:
+    backoff = Backoff(random.Random(1))
+    delays = [backoff.delay_after_refusal() for _ in range(40)]
+    assert sum(delays[:5]) < 16
+    assert 450 <= min(delays[20:]) <= max(delays) <= 900
+    backoff.connected_for(STABLE)
+    assert backoff.delay_after_refusal() <= FIRST

@@ -20,6 +20,7 @@ from fleetfed.shared.mqtt import session
 from fleetfed.shared.mqtt.config import Protocol
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
+from fleetfed.shared.mqtt.reconnect import Backoff
 from fleetfed.shared.mqtt.session import Session
 
 
@@ -331,3 +332,21 @@ async def test_qos_0_publish_returns_without_awaiting_acknowledgment(any_broker:
     await asyncio.gather(*(one.session.publish("beat", b"%d" % number, qos=0) for number in range(100)))
     await one.until(lambda: len(one.messages) == 100)
     assert one.session.statistics().awaiting == 0
+
+
+@pytest.mark.long
+async def test_refused_device_pauses_until_its_certificate_is_renewed(any_broker, peer, tmp_path, monkeypatch) -> None:
+    refused = asyncio.Event()
+
+    def pause_for_a_day(_: Backoff) -> float:
+        refused.set()
+        return 86_400
+
+    monkeypatch.setattr(Backoff, "delay_after_refusal", pause_for_a_day)
+    valid = any_broker.pki.client("d-1")
+    foreign = dataclasses.replace(FleetPki(tmp_path / "foreign").client("d-1"), ca=valid.ca)
+    device = await peer(any_broker.config("d-1", tls=foreign, is_metered=True), connected=False)
+    await asyncio.wait_for(refused.wait(), PATIENCE)
+    foreign.key.write_bytes(valid.key.read_bytes())
+    foreign.cert.write_bytes(valid.cert.read_bytes())
+    await asyncio.wait_for(device.session.wait_connected(), PATIENCE)
