@@ -157,11 +157,12 @@ def backtest(
 
 
 def _judge(result: Backtest) -> tuple[Summary, list[Alarm]]:
-    """Return the summary, and a detector's alarms."""
+    """Return the summary, and a detector's alarms and outages."""
     from fleetfed.sdk.backtest import alarms, classes, forecasts, replay
 
     if result.run.card.is_detector:
-        return alarms.summarize(result), alarms.list_alarms(result, replay.FLEET)
+        events = alarms.list_alarms(result, replay.FLEET) + alarms.list_outages(result)
+        return alarms.summarize(result), sorted(events, key=lambda event: event.since)
     if result.run.card.classes:
         return classes.summarize(result), []
     return forecasts.summarize(result), []
@@ -174,10 +175,14 @@ def _show(summary: Summary, alarms: list[Alarm]) -> None:
         _say("")
         output.table(("", *(f"{each}>" for each in table.columns)), table.rows, title=table.title)
     _say(*summary.remarks)
-    if alarms:
-        _say("")
-        rows = map(report.alarm_row, report.strongest(alarms))
-        output.table(report.ALARM_COLUMNS, rows, title="The strongest alarms:")
+    sections = {
+        "The strongest alarms:": report.strongest(alarms),
+        "The longest outages:": report.longest_outages(alarms),
+    }
+    for title, events in sections.items():
+        if events:
+            _say("")
+            output.table(report.ALARM_COLUMNS, map(report.alarm_row, events), title=title)
 
 
 def _say(*lines: str) -> None:

@@ -262,11 +262,7 @@ def _run(options: argparse.Namespace) -> int:
 
     # The order matters: a fork must not inherit keys.
     with open_trainers(config, options.config[0].parent, fork=True) as trainers:
-        identity = _load_identity(config)
-        set_log_identity(identity.certificate.id, identity.certificate.site)
-        process = DeviceProcess(once=options.once, wait=options.wait)
-        process.run(config, identity, trainers)
-    process.follow_moves(options.config[0], identity.certificate.site, set_log_identity)
+        DeviceProcess(once=options.once, wait=options.wait).run(options.config[0], set_log_identity, trainers)
     return 0
 
 
@@ -403,10 +399,12 @@ def _status(options: argparse.Namespace) -> int:
 
 
 def _show_status(path: Path, *, paused: str, as_json: bool) -> int:
+    from fleetfed.shared.system import health
+
     text = _read(path)
     try:
         # A stopped device has not seen the owner's latest decision.
-        status = json.loads(text) | {"paused": paused}
+        status = health.with_disk_problem(json.loads(text), path) | {"paused": paused}
         if as_json:
             print(console.to_json(status))
         else:
@@ -429,7 +427,7 @@ def _healthy(path: Path) -> int:
     from fleetfed.device.reporting.status import MAX_AGE
     from fleetfed.shared.system import health
 
-    return health.report(lambda: health.read(path), now=unix_ms(), old=MAX_AGE)
+    return health.report(lambda: health.with_disk_problem(health.read(path), path), now=unix_ms(), old=MAX_AGE)
 
 
 def _status_lines(status: dict[str, Any]) -> list[str]:
@@ -455,7 +453,9 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         f"trust      {_trust(status.get('trust', {}), status.get('updated', 0))}",
         f"rejected   {', '.join(f'{k} {v}' for k, v in status['rejected'].items()) or 'nothing'}",
     ]
-    lines += [f"sensors    {status[key]}" for key in ("sensor_broker", "sensor_input") if status.get(key)]
+    lines += [
+        f"sensors    {status[key]}" for key in ("sensor_broker", "sensor_input", "sensor_store") if status.get(key)
+    ]
     if status.get("clock"):
         lines.append(f"clock      {status['clock']}")
     lines += [f"quota      {status['quota']}"] if status.get("quota") else []

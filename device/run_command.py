@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,8 @@ from fleetfed.device.agent.crash_record import CrashRecord
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.agent.tasks import SharedByTasks
 from fleetfed.device.config import DeviceConfig, load
+from fleetfed.device.scoring_only import can_score, run_sensor_processes, wait_for_retry
+from fleetfed.device.sensors.supervisor import SensorProcess
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training import caches
@@ -35,6 +38,8 @@ from fleetfed.shared.version import software_version
 _log = logging.getLogger(__name__)
 
 _SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+_FIRST_RETRY_SECONDS: Final = 5.0
+_MAX_RETRY_SECONDS: Final = 300.0
 
 
 @contextmanager
@@ -60,6 +65,14 @@ def open_trainers(config: DeviceConfig, directory: Path, *, fork: bool = False) 
         yield {name: trainers.get(name) or make_trainer(task) for name, task in tasks.items()}
 
 
+def _has_changed(config: DeviceConfig, path: Path) -> bool:
+    """Return whether a file now has other valid settings."""
+    try:
+        return load(path) != config
+    except FleetFedError:
+        return False
+
+
 class DeviceProcess:
     """Runs devices until SIGTERM or SIGINT. Create it in the main thread, before any other thread starts.
 
@@ -76,14 +89,53 @@ class DeviceProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
-    def follow_moves(self, path: Path, site: str, on_start: Callable[[str, str], object]) -> None:
-        """Run a device at its current site, and restart it after each move.
+    def run(
+        self, path: Path, on_start: Callable[[str, str], object], trainers: Mapping[str, AnyTrainer] | None = None
+    ) -> None:
+        """Run one device, and restart its training runtime after each move to another site.
+
+        A device that can score its sensors also outlasts an error of that runtime, unless it runs once.
 
         Args:
             path: its ``device.toml``.
-            site: where it has run so far; empty if it has not.
             on_start: receives its ID and its site before each run.
+            trainers: the result of `open_trainers` for the first run, or None.
+
+        Raises:
+            FleetFedError, OSError: as `DeviceRuntime.run`.
         """
+        config = load(path)
+        with single_error(config.state), lock_directory(config.state, may_be_read_only=can_score(config)):
+            check_released(config.state)
+            with run_sensor_processes(config) as sensors:
+                pause = _FIRST_RETRY_SECONDS
+                while not self._stopping.is_set():
+                    began = time.monotonic()
+                    try:
+                        with single_error(config.state):
+                            self._follow_moves(path, on_start, trainers, sensors)
+                    except (FleetFedError, OSError) as error:
+                        if self._once or not can_score(config):
+                            raise
+                        if time.monotonic() - began > _MAX_RETRY_SECONDS:
+                            pause = _FIRST_RETRY_SECONDS
+                        wait_for_retry(error, config, pause, self._stopping)
+                        if _has_changed(config, path):
+                            # The lock and the sensor processes have the old settings.
+                            raise
+                        pause = min(2 * pause, _MAX_RETRY_SECONDS)
+                        trainers = None
+                    else:
+                        return
+
+    def _follow_moves(
+        self,
+        path: Path,
+        on_start: Callable[[str, str], object],
+        trainers: Mapping[str, AnyTrainer] | None,
+        sensors: Mapping[str, SensorProcess],
+    ) -> None:
+        site = ""
         while not self._stopping.is_set():
             config = load(path)
             identity = Identity.load(config.identity, role=Role.DEVICE)
@@ -91,41 +143,49 @@ class DeviceProcess:
                 return
             site = identity.certificate.site
             on_start(identity.certificate.id, site)
+            with nullcontext(trainers) if trainers else open_trainers(config, path.parent) as opened:
+                self._run_at_site(config, identity, opened, sensors)
             # A run closes its trainers permanently.
-            with open_trainers(config, path.parent) as trainers:
-                self.run(config, identity, trainers)
+            trainers = None
 
-    def run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
-        """Run one device: its first task in this thread, and each other one in its own. An error stops all of them.
+    def _run_at_site(
+        self,
+        config: DeviceConfig,
+        identity: Identity,
+        trainers: Mapping[str, AnyTrainer],
+        sensors: Mapping[str, SensorProcess],
+    ) -> None:
+        """Run the first task in this thread, and each other one in its own. An error stops all of them.
 
         A device that cannot read its ledger, its version floor or its trust metadata waits, unless it runs once.
-
-        Raises:
-            FleetFedError, OSError: as `DeviceRuntime.run`.
         """
         tasks = config.joined()
         for name in (name for name, task in tasks.items() if task.trainer):
-            # A wrong factory is a wrong setting, and ends the process. The running device reports a crash or a hang.
+            # A wrong factory is a wrong setting, and ends the run. The running device reports a crash or a hang.
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
-        with single_error(config.state), lock_directory(config.state):
-            check_released(config.state)
-            caches.delete_unused(config)
-            while True:
-                try:
-                    self._open_and_run(config, identity, trainers)
-                except UnreadableStateError as error:
-                    if self._once:
-                        raise
-                    # Imported late, so that a working device does not hold an event loop in memory.
-                    from fleetfed.device.agent.waiting import wait_until_changed
+        caches.delete_unused(config)
+        while True:
+            try:
+                self._open_and_run(config, identity, trainers, sensors)
+            except UnreadableStateError as error:
+                if self._once:
+                    raise
+                # Imported late, so that a working device does not hold an event loop in memory.
+                from fleetfed.device.agent.waiting import wait_until_changed
 
-                    wait_until_changed(error, config, identity, self._stopping)
-                    if not self._stopping.is_set():
-                        continue
-                return
+                wait_until_changed(error, config, identity, self._stopping)
+                if not self._stopping.is_set():
+                    continue
+            return
 
-    def _open_and_run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
+    def _open_and_run(
+        self,
+        config: DeviceConfig,
+        identity: Identity,
+        trainers: Mapping[str, AnyTrainer],
+        sensors: Mapping[str, SensorProcess],
+    ) -> None:
         tasks = config.joined()
         with ExitStack() as stack:
             crashes = stack.enter_context(CrashRecord(config.state, tasks))
@@ -139,7 +199,7 @@ class DeviceProcess:
                 own = replace(identity, task=name)
                 software = software_version("device")
                 runtimes[name] = DeviceRuntime(
-                    task, own, stores[name], trainers[name], software=software, shared=shared
+                    task, own, stores[name], trainers[name], software=software, shared=shared, sensors=sensors.get(name)
                 )
             self._run_tasks(runtimes)
 
@@ -164,6 +224,8 @@ class DeviceProcess:
         run(first)
         for thread in threads:
             thread.join()
+        for runtime in runtimes.values():
+            self._runtimes.remove(runtime)
         if errors:
             raise errors[0]
 
@@ -181,7 +243,7 @@ class DeviceProcess:
     def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
         try:
             SHARING.set(devices)
-            self.follow_moves(path, "", lambda name, site: MEMBER.set((name, site)))
+            self.run(path, lambda name, site: MEMBER.set((name, site)))
         except Exception as error:  # noqa: BLE001 - the other devices keep running
             expected = isinstance(error, FleetFedError | OSError)
             _log.error("the device configured in %s has stopped: %s", path, error, exc_info=not expected)
@@ -190,5 +252,5 @@ class DeviceProcess:
     def _stop_at_signal(self) -> None:
         signal.sigwait(_SIGNALS)
         self._stopping.set()
-        for runtime in self._runtimes:
+        for runtime in self._runtimes.copy():
             runtime.request_stop()

@@ -3,7 +3,8 @@
 DIRECTORY has ``solar.npz`` (a solar heating plant, Strittmatter 2018), ``skab.npz`` (34 runs of a pump rig, Katser and
 Kozitsin 2020), ``rooms.npz`` (six rooms, Fraunhofer IBP 2018), ``homes.npz`` (CityLearn 2022), ``air.npz`` (Zhang et
 al. 2017) and ``hmp.npz`` (wrist sensors, Bruno et al. 2013). They become CSV files, which `fleetfed backtest` replays.
-Figures that begin with "raw" judge each score before the alarm's delays.
+Figures that begin with "raw" judge each score before the alarm's delays. The detector's main benchmark is
+`bench.learning.anomalies`.
 
     python -m bench.learning.sensors DIRECTORY
     python -m bench.learning.sensors DIRECTORY --parts skab --seeds 1 --fleet-only
@@ -56,13 +57,10 @@ class Part:
 
 
 DETECTORS: Final = {
-    "solar": Part(
-        "The healthy solar plant",
-        partial(sensor_logs.solar, has_faults=False),
-        most={"false alarms a day": 0.5, "worst month": 0.06},
-    ),
     "solar-faults": Part(
-        "The solar plant with 30 faults", partial(sensor_logs.solar, has_faults=True), least={"faults found": 28}
+        "The solar plant with 15 steps and 15 noisy sensors",
+        partial(sensor_logs.solar, has_faults=True),
+        least={"faults found": 28},
     ),
     "skab": Part(
         "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",
@@ -70,14 +68,8 @@ DETECTORS: Final = {
         least={"raw AUC": 0.82, "raw F1": 0.75},
         most={"raw unlabeled rows": 0.15},
     ),
-    "skab-12": Part(
-        "12 runs of SKAB",
-        partial(sensor_logs.skab, every=3, as_recorded=False),
-        least={"faults found": 11},
-        most={"alarms": 24},
-    ),
     "cold": Part(
-        "Six rooms that are cold for two days, four times, without renewals",
+        "Six rooms that are cold for two days, four times, without retraining",
         partial(sensor_logs.rooms, cold=(16, 23, 30, 37), days=2),
         renew=0,
         least={"raw faults found": 0.95},
@@ -262,7 +254,7 @@ def compare(part: Part, logs: Logs, score: Callable[[Backtest], Columns], seeds:
     machines = read(logs)
     columns: dict[str, list[Scores]] = {}
     for seed in seeds:
-        # Z-scores do not depend on the seed.
+        # The distance alone does not depend on the seed.
         options = Options(learn=logs.learn, renew=part.renew, seed=seed, baseline=not columns, alone=alone)
         for kind, scores in score(replay(as_run(logs.description, seed=seed), machines, options)).items():
             columns.setdefault(kind, []).append(scores)

@@ -68,19 +68,12 @@ def _write_wide(path: Path, times: Any, columns: dict[str, Any], labels: Any) ->
     return path
 
 
-def skab(source: Path, directory: Path, *, every: int = 1, as_recorded: bool = True) -> Logs:
-    """Return runs of a pump rig, each with one fault. As on SKAB's leaderboard, about 400 rows train.
-
-    The leaderboard ignores the gaps in the times, and the labels of those rows. So does this, unless ``as_recorded``.
-    """
+def skab(source: Path, directory: Path) -> Logs:
+    """Return runs of a pump rig, each with one fault. As on SKAB's leaderboard, about 400 rows train."""
     data, files = np.load(source / "skab.npz"), []
-    runs = (np.split(data[name], np.cumsum(data["lengths"])[:-1])[::every] for name in ("time", "values", "anomaly"))
+    runs = (np.split(data[name], np.cumsum(data["lengths"])[:-1]) for name in ("time", "values", "anomaly"))
     lengths = []
-    for number, (recorded, values, is_fault) in enumerate(zip(*runs, strict=True)):
-        times = recorded
-        if not as_recorded:
-            times = recorded[0] + np.arange(len(recorded))
-            is_fault[:400] = False
+    for number, (times, values, is_fault) in enumerate(zip(*runs, strict=True)):
         files.append(
             _write_wide(directory / f"run-{number}.csv", times, dict(zip(PUMP, values.T, strict=True)), is_fault > 0)
         )

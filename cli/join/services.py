@@ -19,6 +19,7 @@ from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import extras, health
+from fleetfed.shared.system.fatal import find_disk_problem
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire.codec import SPARSE, written_fields
 
@@ -210,7 +211,12 @@ class LocalService:
                 return "it has not reported its status yet"
             return health.find_problem(status, now=unix_ms(), old=max_age)
 
-        return self._find_in_statuses(judge)
+        def search_disks() -> str:
+            return next(filter(None, map(find_disk_problem, self._state_directories().values())), "")
+
+        # A device with sensors keeps running on a disk that cannot take its status.
+        disk_problem = self._search_as_owner(search_disks) if self.name == "device" else ""
+        return disk_problem or self._find_in_statuses(judge)
 
     def waits_for(self) -> str:
         """Return why a healthy device takes no part in rounds, such as missing data; empty if it does."""

@@ -257,6 +257,9 @@ def wait(service: LocalService, seconds: float) -> Outcome:
         if unit["SubState"] in ("auto-restart", "failed"):
             return Outcome({Check.PROCESS: _last_words(name, "it exited")})
         problem = service.problem(int(unit["MainPID"]))
+        if health.WAITS in said and service.name == "device" and health.WAITS not in problem:
+            # The device cannot write its status file.
+            problem = console.printable(said)
         if health.WAITS in problem:
             # It tells systemd that it is ready, but it is as useless as one that has exited.
             return Outcome({Check.PROCESS: problem})

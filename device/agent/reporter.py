@@ -158,6 +158,7 @@ class Reporter:
         if self._sensors is not None:
             facts["sensor_broker"] = self._sensors.health.broker
             facts["sensor_input"] = self._sensors.health.input
+            facts["sensor_store"] = self._sensors.health.store
         self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
         self._next_write = steady_ms() + round(1000 * health.PAUSE)
 

@@ -46,7 +46,7 @@ from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceState
-from fleetfed.device.sensors.supervisor import CalibrationDue, SensorHealth, SensorProcess, Setup
+from fleetfed.device.sensors.supervisor import CalibrationDue, SensorHealth, SensorProcess
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
@@ -106,6 +106,7 @@ class DeviceRuntime:
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
         shared: What this task shares with the device's other tasks; None if it is the only one.
+        sensors: The task's sensor process, which the caller starts and closes; None for none.
         open_session: Replaces `DeviceSession`. A trial passes one without a network.
 
     Raises:
@@ -123,6 +124,7 @@ class DeviceRuntime:
         clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
         shared: SharedByTasks | None = None,
+        sensors: SensorProcess | None = None,
         open_session: Callable[..., DeviceSession] | None = None,
     ) -> None:
         certificate = identity.certificate
@@ -208,10 +210,9 @@ class DeviceRuntime:
             site=certificate.site,
             labels=config.labels,
         )
-        self._sensors: SensorProcess | None = None
-        if config.data.listens:
-            setup = Setup.of(config.data, store.directory, device=self._id, task=store.task)
-            self._sensors = SensorProcess(setup.with_other_tasks(self._shared.config), self._queue.put)
+        self._sensors = sensors
+        if sensors is not None:
+            sensors.on_event = self._queue.put
         self._reporter = Reporter(
             self._status,
             self._telemetry,
@@ -291,7 +292,7 @@ class DeviceRuntime:
             self._session.close(goodbye)
             self._sender.online = False
             if self._sensors is not None:
-                self._sensors.close()
+                self._sensors.on_event = lambda _: None
             self._worker.join(timeout=10.0)
             self._store.close()
             self._reporter.write_status()
@@ -311,8 +312,6 @@ class DeviceRuntime:
             self._executor.on_readiness(readiness)
         self._announce_readiness()
         make_thread(partial(caches.sweep, self._config, self._ended), name="sweep").start()
-        if self._sensors is not None:
-            self._sensors.start()
         self._session.start()
         self._check_certificate()
         self._shared.start()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -36,6 +38,7 @@ _LONGEST_PAUSE: Final = 600.0
 """Seconds between writes. The pause grows, so that a new device trains soon and an old one spares its flash."""
 _GROWTH: Final = 1.25
 _FORGET_SECONDS: Final = 3600.0
+_RETRY_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -76,6 +79,9 @@ class Collector:
         skipped: the skipped input so far.
         classes: the classes of the released model, if any. The caller sets them.
         has_news: whether a new machine or a label was stored. The caller resets it.
+        history: `ReadingStore.shortest_history`, at most an hour old.
+        write_problem: why the last write has failed, or an empty string.
+        erased: the serials of the latest machines that `forget` has erased.
 
     Raises:
         StorageError: the store is unreadable or corrupt. A failed write is only counted.
@@ -93,6 +99,11 @@ class Collector:
         self.machines: dict[str, Machine] = {}
         self.classes: tuple[str, ...] = ()
         self.has_news = self._has_unsaved_news = False
+        self.history = (0.0, 0.0)
+        self.write_problem = ""
+        self._unremoved: set[str] = set()
+        self._unrelayed: set[str] = set()
+        self.erased: deque[int] = deque(maxlen=2 * MAX_MACHINES)
         self._unsaved = 0
         self._saved_at = now
         self._pause = _FIRST_PAUSE
@@ -103,6 +114,11 @@ class Collector:
                 self._add_machine(name, state)
         if not (config.has_wildcard or self.machines):
             self._add_machine("")
+
+    @property
+    def unerased(self) -> set[str]:
+        """The machines for which `forget` has failed, here or for another task. Each write tries again."""
+        return self._unremoved | self._unrelayed
 
     def _add_machine(self, name: str, state: bytes = b"") -> None:
         buffers = {channel: Buffer(demand) for channel, demand in self._decoder.demands.items()}
@@ -173,8 +189,12 @@ class Collector:
             self._pass_on(name, label)
 
     def _pass_on(self, name: str, label: Stretch | None) -> None:
+        if label is None:
+            self._unrelayed.discard(name)
         if self._relay is not None and not self._relay.send(name, label):
             self.skipped[LABELS, Cause.NOT_STORED] += 1
+            if label is None and (name in self.machines or len(self._unrelayed) < MAX_MACHINES):
+                self._unrelayed.add(name)
 
     def _take_relayed(self, now: float) -> None:
         received = list(self._relay.receive()) if self._relay else []
@@ -209,8 +229,19 @@ class Collector:
         self._has_unsaved_news = True
 
     def _remove_machine(self, name: str) -> None:
-        was_stored = self._store.remove(name)
-        if self.machines.pop(name, None) is None and not was_stored:
+        try:
+            was_stored = self._store.remove(name)
+        except StorageError as error:
+            _log.error("machine %r is not erased. If the device restarts, send `forget` again: %s", name, error)
+            if name in self.machines or len(self._unremoved) < MAX_MACHINES:
+                self._unremoved.add(name)
+            if isinstance(error, CorruptStateError):
+                raise
+            raise SkippedError(Cause.NOT_STORED) from error
+        self._unremoved.discard(name)
+        if name in self.machines:
+            self.erased.append(self.machines.pop(name).monitor.serial)
+        elif not was_stored:
             raise SkippedError(Cause.BAD_MACHINE)
         _log.info("machine %r is erased, as a label has asked", name)
         if not self._config.has_wildcard:
@@ -222,9 +253,12 @@ class Collector:
         self._take_relayed(now)
         self._forget_if_due(now)
         pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
-        if self._unsaved and abs(now - self._saved_at) >= pause:
+        if self.write_problem or self.unerased:
+            pause = _RETRY_SECONDS
+        if (self._unsaved or self.write_problem or self.unerased) and abs(now - self._saved_at) >= pause:
             self._pause = min(_GROWTH * self._pause, _LONGEST_PAUSE)
-            self.save(now)
+            if self.save(now) and self._pause < _LONGEST_PAUSE:
+                self.history = self._store.shortest_history()
 
     def _forget_if_due(self, now: float) -> None:
         before = self._clock
@@ -236,9 +270,15 @@ class Collector:
             self._forgot_at = now
             if self.save(now):
                 self._forget(now)
+            self.history = self._store.shortest_history()
 
     def save(self, now: float) -> bool:
         """Write everything, and return whether that worked. After a failure, only labels and alarms are kept."""
+        for name in list(self._unrelayed):
+            self._pass_on(name, None)
+        for name in list(self._unremoved):
+            with suppress(SkippedError):
+                self._remove_machine(name)
         changes = {}
         for name, machine in self.machines.items():
             # Without a release, no result trims the buffers.
@@ -258,12 +298,16 @@ class Collector:
         except CorruptStateError:
             raise
         except StorageError as error:
-            _log.error("%d readings cannot be stored: %s", count, error)
+            if str(error) != self.write_problem:
+                _log.error("readings cannot be stored: %s", error)
+            self.write_problem = str(error)
+            self._has_unsaved_news |= has_news
             self.skipped[ANY_CHANNEL, Cause.NOT_STORED] += count
             return False
+        self.write_problem = ""
         for machine in self.machines.values():
             machine.unsaved = []
-        if self._relay is not None:
+        if self._relay is not None and not self._unremoved:
             self._relay.confirm()
         self.has_news |= has_news
         return True

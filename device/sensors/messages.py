@@ -31,8 +31,9 @@ class SensorResult:
         state: `ok`, `learning` until there is a trained release and enough data, `missing` or `stuck` for a faulty
             sensor, or `failed` if no release loads or the model's output is unusable.
         version: The released model version, or 0 for none.
-        channels: The channels that are missing or stuck.
-        score: A detector's error, as a multiple of the machine's threshold. It is null in any state but `ok`.
+        channels: The channels that are missing or stuck. A value outside its range counts as missing.
+        score: A detector's score, as a multiple of the machine's threshold, or null. While a sensor is missing or
+            stuck, it covers the other channels.
         alarm: Whether an alarm is open. It follows the score or a fault's label with an on-delay and an off-delay.
         channel: The channel that most likely causes the score, or null without a score.
         forecast: A forecaster's value for each channel.
@@ -76,7 +77,8 @@ class SensorStatus:
 
     Attributes:
         online: Whether the device publishes results. Otherwise, its retained results are stale.
-        problem: Why its settings do not fit the model, or that the latest release does not load.
+        problem: Why its settings do not fit the model, that the latest release does not load, or that it cannot store
+            or erase readings.
         skipped: The amount of skipped input since it started, by channel and cause.
     """
 

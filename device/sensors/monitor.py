@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -19,7 +18,7 @@ import numpy as np
 from fleetfed.device.sensors.messages import ResultState, SensorResult, iso_time
 from fleetfed.device.serving import calibration
 from fleetfed.device.serving.loaded_model import LoadedModel
-from fleetfed.device.training.anomaly import Anomaly
+from fleetfed.device.training.anomaly import Anomaly, detect_during_outage
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, Stretch
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
@@ -28,8 +27,6 @@ from fleetfed.shared.wire import codec
 
 _log = logging.getLogger(__name__)
 
-_CLEAR_SCORE: Final = 1.5
-"""A score from which on noise does not end an alarm."""
 _URGENT_SCORE: Final = 10.0
 """A score that skips the on-delay. Scores are squares, so this is about three times the deviation that scores 1."""
 _LARGEST_STATE: Final = 2 << 20
@@ -42,21 +39,12 @@ class OpenAlarm:
 
     Attributes:
         since: the Unix time of its first window's first row.
-        time, window, score: the time of its latest window above 1, that window as float32, and its score.
-        version, calibrated, margin: the model version, a hash of the machine's calibration, and the margin then.
-            No detector has the margin 0, so by default its calibrated threshold applies.
-        threshold: the threshold in use, which may be lower than the calibrated one.
+        time: that of its latest window above 1.
         is_dismissed: whether the owner has declared it normal.
     """
 
     since: float
     time: float
-    window: bytes = b""
-    score: float = 1.0
-    version: int = 0
-    calibrated: float = 0.0
-    margin: float = 0.0
-    threshold: float = 0.0
     is_dismissed: bool = False
 
 
@@ -105,16 +93,17 @@ class Monitor:
 
     Attributes:
         serial: as given.
+        learned_at: the Unix time at which an alarm has last ended by being learned as normal, or None.
         failure: the cause of the last result in the state `failed`.
     """
 
     def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None, serial: int = 0) -> None:
         self.serial = serial
         self._machine = machine
-        self._state = _restore(machine, state, alarm_since) if state else _State()
+        self._state = _restore(machine, state, alarm_since) if state or alarm_since else _State()
         self._unsaved: dict[float, Stretch] = {}
         self._stretch: Stretch | None = None
-        self._lowered_for: tuple[int, float] | None = None
+        self.learned_at: float | None = None
         self.failure = ""
 
     @property
@@ -152,7 +141,7 @@ class Monitor:
             found: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
         """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
-        if entry and entry.get("serial", self.serial) != self.serial:
+        if entry and self.serial and entry.get("serial", self.serial) != self.serial:
             entry = None
         has_alarms = model is not None and ("anomaly" in model.about or model.names_faults)
         is_learning = model is None or (has_alarms and not calibration.is_ready(entry))
@@ -161,17 +150,20 @@ class Monitor:
         stuck = self._find_stuck(window[-1], series, entry)
         # The first windows are incomplete anyway, so only a sensor that is silent now is news.
         is_missing = np.isnan(window[-1:] if is_learning else window)
+        gaps = np.asarray(is_missing.any(axis=0)).tolist()
+        broken = tuple(name for name, has_gap in zip(series.names, gaps, strict=True) if has_gap or name in stuck)
         fields: dict[str, Any]
-        if is_missing.any():
-            missing = tuple(series.names[index] for index in np.flatnonzero(is_missing.any(axis=0)))
-            fields = {"state": ResultState.MISSING, "channels": missing}
-        elif stuck:
-            fields = {"state": ResultState.STUCK, "channels": stuck}
+        if broken:
+            fields = {"state": ResultState.MISSING if any(gaps) else ResultState.STUCK, "channels": broken}
+            if entry and entry.get("anomaly") and not is_learning:
+                anomaly = detect_during_outage(window, np.isin(series.names, stuck), entry["anomaly"])
+                if anomaly is not None:
+                    fields |= self._judge(time, len(window), series, anomaly, entry)
         elif model is None or is_learning:
             fields = {"state": ResultState.LEARNING}
         else:
             fields = {"state": ResultState.OK} | self._output(time, window, series, model, found)
-        if fields["state"] is not ResultState.OK:
+        if fields["state"] is not ResultState.OK and "score" not in fields:
             self._state.rows_above = self._state.rows_below = 0
         version = model.about["version"] if model else 0
         return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
@@ -199,8 +191,7 @@ class Monitor:
             if "anomaly" in model.about:
                 if found is None:
                     found = model.anomaly(window, machine=self._machine)
-                score = self._judge(time, window, series.period, model, found)
-                return {"score": score, "channel": series.channels[found.channel].name}
+                return self._judge(time, len(window), series, found, model.about["machines"][self._machine])
             outputs = model.predict(window, self._machine) if found is None else found
             if not np.isfinite(outputs).all():
                 raise ValueError(_NOT_FINITE)
@@ -211,7 +202,7 @@ class Monitor:
             probability = float(max(outputs.max(), 1 - outputs.sum())) if model.about["probabilities"] else None
             if model.names_faults:
                 is_fault = bool(outputs.argmax() != find_normal_class(model.classes))
-                self._follow(time, len(window), series.period, model, is_fault=is_fault)
+                self._follow(time, len(window), series.period, is_fault=is_fault)
             return {"label": model.name_classes(outputs), "probability": probability}
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
         except (ConfigError, ValueError, RuntimeError) as error:
@@ -220,71 +211,39 @@ class Monitor:
                 _log.error("model version %d gives no result: %s", model.about["version"], error)
             return {"state": ResultState.FAILED}
 
-    def _judge(self, time: float, window: Array, period: float, model: LoadedModel, found: Anomaly) -> float:
-        """Return a detector's score for the window, and update the alarm."""
-        threshold = self._threshold(model, window, found.threshold)
-        score: float = found.error / threshold
+    def _judge(
+        self, time: float, rows: int, series: Series, anomaly: Anomaly, entry: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Update the alarm, and return a detector's fields of the result."""
+        score: float = anomaly.error / anomaly.threshold
         if not math.isfinite(score):
             raise ValueError(_NOT_FINITE)
-        self._follow(time, len(window), period, model, is_fault=score > 1, is_urgent=score >= _URGENT_SCORE)
-        if score > 1 and (alarm := self._state.alarm) is not None:
-            self._state.alarm = replace(alarm, window=window.tobytes(), score=score, threshold=threshold)
-        return score
+        alarm = self._state.alarm
+        self._follow(time, rows, series.period, is_fault=score > 1, is_urgent=score >= _URGENT_SCORE)
+        learned_until = entry["time"] if entry.get("includes_alarms") else -math.inf
+        if alarm is not None and not self.has_alarm and alarm.since < learned_until:
+            self.learned_at = time
+            _log.warning(
+                "the alarm of machine %r has ended, because it lasted so long that it was learned as normal. If it is "
+                "a fault, label the time since %s",
+                self._machine,
+                iso_time(alarm.since),
+            )
+        return {"score": score, "channel": series.channels[anomaly.channel].name}
 
-    def _follow(
-        self, time: float, rows: int, period: float, model: LoadedModel, *, is_fault: bool, is_urgent: bool = False
-    ) -> None:
+    def _follow(self, time: float, rows: int, period: float, *, is_fault: bool, is_urgent: bool = False) -> None:
         """Begin, continue or end the alarm after a window of this many rows."""
         state = self._state
-        before = state.alarm
         state.rows_above = state.rows_above + 1 if is_fault else 0
         state.rows_below = 0 if is_fault else state.rows_below + 1
         if not is_fault:
-            if before is not None and (before.is_dismissed or state.rows_below >= rows):
+            if state.alarm is not None and (state.alarm.is_dismissed or state.rows_below >= rows):
                 self._end_alarm(time - (state.rows_below - 1) * period)
-        elif before is not None or state.rows_above >= rows // 3 or is_urgent:
+        elif state.alarm is not None:
+            state.alarm = replace(state.alarm, time=time)
+        elif state.rows_above >= rows // 3 or is_urgent:
             first_row = time - (state.rows_above + rows - 2) * period
-            calibrated, margin = self._calibration(model)
-            state.alarm = OpenAlarm(
-                since=before.since if before else self._begin_alarm(first_row),
-                time=time,
-                version=model.about["version"],
-                calibrated=calibrated,
-                margin=margin,
-                # An alarm that outlasts the calibration after its label is protected again.
-                is_dismissed=before is not None and before.is_dismissed and before.calibrated == calibrated,
-            )
-
-    def _calibration(self, model: LoadedModel) -> tuple[float, float]:
-        """Return a hash of the machine's calibration, and its margin."""
-        entry = model.calibration(self._machine)
-        return float(zlib.crc32(repr(sorted(entry.items())).encode())), entry.get("margin", 0.0)
-
-    def _threshold(self, model: LoadedModel, window: Array, usual: float) -> float:
-        """Return the threshold. During an alarm, a new release must find the alarm's last window alarming too."""
-        alarm = self._state.alarm
-        if alarm is None or alarm.is_dismissed:
-            return usual
-        calibrated, margin = self._calibration(model)
-        release = model.about["version"], calibrated
-        if alarm.margin != margin:
-            return usual
-        if (alarm.version, alarm.calibrated) == release:
-            return alarm.threshold
-        if len(alarm.window) == window.nbytes:
-            window = np.frombuffer(alarm.window, np.float32).reshape(window.shape)
-        error: float = model.anomaly(window, machine=self._machine).error
-        lowered = error / min(alarm.score, _CLEAR_SCORE)
-        if not 0 < lowered < usual:
-            return usual
-        if release != self._lowered_for:
-            self._lowered_for = release
-            _log.warning(
-                "the threshold of machine %r is lowered, so that the new release keeps its alarm. If the alarm "
-                "outlasts the repair, label the time since then as normal",
-                self._machine,
-            )
-        return lowered
+            state.alarm = OpenAlarm(since=self._begin_alarm(first_row), time=time)
 
     def _begin_alarm(self, since: float) -> float:
         """Open a stretch and return its start. It continues the last one if they overlap."""

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import asdict, replace
-from typing import IO, Final
+from typing import IO, Any, Final
 
 from fleetfed.device.sensors import messages
 from fleetfed.device.sensors.buffer import Window
@@ -31,6 +31,7 @@ from fleetfed.device.sensors.messages import ResultState, SensorResult, SensorSt
 from fleetfed.device.sensors.sharing import LabelRelay, inherit_readings
 from fleetfed.device.sensors.supervisor import SensorHealth, Setup
 from fleetfed.device.serving.current_model import CurrentModel, NoReleaseError
+from fleetfed.device.serving.directory import is_current_corrupt
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.shared.data.readings.store import ReadingStore
 from fleetfed.shared.errors import ConfigError, FleetFedError
@@ -146,6 +147,8 @@ class SensorService:
 
     def _load_release(self) -> str:
         """Use the latest release. Return why that fails, or an empty string."""
+        if self._current is None and is_current_corrupt(self._release):
+            return f"{self._release} has a corrupt file. The device downloads the release again once it is connected"
         try:
             self._current = self._current or CurrentModel(self._release)
             if (model := self._current.latest()) is not self._model:
@@ -182,7 +185,8 @@ class SensorService:
         skipped: dict[str, dict[str, int]] = {}
         for (channel, cause), count in sorted(self._collector.skipped.items()):
             skipped.setdefault(channel, {})[cause] = count
-        problems = [self._config.find_mismatch(series.units) for series, _ in self._windows]
+        problems = [self._find_storage_problem()]
+        problems += (self._config.find_mismatch(series.units) for series, _ in self._windows)
         if self._release_problem:
             problems.append("the latest release does not load. The device's log says why")
         if self._model is not None and self._released is None:
@@ -206,19 +210,49 @@ class SensorService:
                 silence = reported
             else:
                 self._silence_at = now
-        health = SensorHealth(broker=broker, input=silence, fault=self._find_fault()[:_LONGEST_PROBLEM])
+        seconds, span = self._collector.history
+        history = f"the shortest history has {seconds / 3600:.1f} hours of readings from {span / 86_400:.1f} days"
+        health = SensorHealth(
+            broker=broker,
+            input=silence,
+            store=self._find_storage_problem()[:_LONGEST_PROBLEM] or history,
+            fault=self._find_fault()[:_LONGEST_PROBLEM],
+        )
         if health != self._health:
             self._health = health
             self._on_health(health)
+
+    @property
+    def _calibrations(self) -> dict[str, Any]:
+        return dict(self._model.about.get("machines", {})) if self._model else {}
+
+    def _find_storage_problem(self) -> str:
+        if self._collector.unerased:
+            names = ", ".join(map(repr, sorted(self._collector.unerased)))
+            return f"`forget` has not erased {names}, because the disk cannot be written. Send it again after a restart"
+        if self._collector.write_problem:
+            return "readings and labels are not stored, because the disk cannot be written. The device's log says why"
+        if any(entry.get("serial") in self._collector.erased for entry in self._calibrations.values()):
+            return "the release still has the statistics of an erased machine. If this lasts, see the device's status"
+        return ""
 
     def _find_silence(self) -> str:
         remedy = "`fleetfed-device check` shows what arrives"
         if not self._collector.machines:
             return f"no sensor has sent a usable reading. {remedy}"
         for name, result in self._results.items():
+            machine = f" of {name}" if name else ""
+            if dead := self._calibrations.get(name, {}).get("dead"):
+                return (
+                    f"the readings of {', '.join(dead)}{machine} were unusable for most of a week. The machine adds "
+                    f"little to training, and only its other channels are calibrated and scored. {remedy}"
+                )
             if result.channels:
-                machine = f" of {name}" if name else ""
-                return f"the readings of {', '.join(result.channels)}{machine} are {result.state}. {remedy}"
+                problem = f"the readings of {', '.join(result.channels)}{machine} are {result.state}"
+                effect = "These rows do not train"
+                if result.state is ResultState.STUCK:
+                    effect += ", until the sensor's last changes expire and it counts as constant"
+                return f"{problem}. {effect}. {remedy}"
         return ""
 
     def _find_fault(self) -> str:

@@ -109,11 +109,13 @@ class SensorHealth:
     Attributes:
         broker: why the sensors' broker is unusable.
         input: why readings are missing, although the broker works.
-        fault: why the released model gives no results. Unlike the other two, this makes the device unhealthy.
+        store: how much history the store has, or why it cannot be written.
+        fault: why the released model gives no results. Unlike the others, this makes the device unhealthy.
     """
 
     broker: str = ""
     input: str = ""
+    store: str = ""
     fault: str = ""
 
 
@@ -126,11 +128,14 @@ class SensorProcess:
 
     Attributes:
         health: the last report.
+        on_event: as given. Each run of the training runtime replaces it.
     """
 
-    def __init__(self, setup: Setup, on_event: Callable[[CalibrationDue | SensorHealth], object]) -> None:
+    def __init__(
+        self, setup: Setup, on_event: Callable[[CalibrationDue | SensorHealth], object] = lambda _: None
+    ) -> None:
         self._setup = setup
-        self._on_event = on_event
+        self.on_event = on_event
         self.health = SensorHealth(broker="the sensor process has not connected to the sensors' broker yet")
         self._crashes = 0
         self._last_crash = ""
@@ -207,7 +212,7 @@ class SensorProcess:
             pause = min(2 * pause, _LONGEST_PAUSE) if self._crashes else _FIRST_PAUSE
             self._crashes += 1
             self._last_crash = f"the sensor process {outcome}"
-            self._on_event(self.health)
+            self.on_event(self.health)
             if self._closed.wait(pause):
                 return
             _log.error("%s. It is restarted", self._last_crash)
@@ -215,7 +220,7 @@ class SensorProcess:
     def _on_stable(self) -> None:
         if self._last_crash:
             self._last_crash = ""
-            self._on_event(self.health)
+            self.on_event(self.health)
 
     def _run_once(self) -> int:
         with self._lock:
@@ -244,14 +249,14 @@ class SensorProcess:
 
     def _on_report(self, line: bytes) -> None:
         if line == b"\n":
-            self._on_event(CalibrationDue())
+            self.on_event(CalibrationDue())
             return
         try:
             self.health = SensorHealth(**json.loads(line))
         except (ValueError, TypeError):
             _log.warning("the sensor process printed %r", line[:_LONGEST_CAUSE])
         else:
-            self._on_event(self.health)
+            self.on_event(self.health)
 
     def _relay_log(self, pipe: IO[bytes]) -> None:
         """Pass the process's log on. Its last line names the cause of a crash, even of one during the imports."""

@@ -1,7 +1,7 @@
 """Decide when a new calibration replaces the one in use. Pure.
 
 A calibration is the entries ``anomaly`` and ``machines`` of ``model.json``. Each release renews it. Between releases it
-changes rarely, because applications see every change as a new release.
+changes about weekly, because applications see every change as a new release.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from fleetfed.shared.model.series import ENOUGH_WINDOWS
 Entry = Mapping[str, Any]
 
 KEYS: Final = ("anomaly", "machines")
+RENEWAL_SECONDS: Final = 7 * 86_400
 _GROWTH: Final = 2
 _ENOUGH_EXAMPLES: Final = 100
 """The held-out examples from which on the threshold for a source of examples is final for its version."""
@@ -47,7 +48,7 @@ def is_provisional(about: Entry, margin: float) -> bool:
 def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
     """Return the calibration of a new version. A machine without enough normal readings keeps its old one.
 
-    Otherwise a release would end an alarm that has lasted longer than readings are kept.
+    Otherwise a labeled fault that has lasted longer than readings are kept would stop the scores.
     """
     if "machines" not in new or "machines" not in old:
         return dict(new)
@@ -100,7 +101,11 @@ def _is_better_machine(old: Entry | None, new: Entry) -> bool:
     if is_ready(old) and "anomaly" in old and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True
     has_more = new["windows"] > _GROWTH * old["windows"]
-    return bool(has_more or old.get("is_inherited") or new["last_label"] != old["last_label"])
+    is_outdated = abs(new.get("time", 0) - old.get("time", 0)) >= RENEWAL_SECONDS
+    is_repaired = not set(old.get("dead", ())) <= set(new.get("dead", ()))
+    return bool(
+        has_more or is_outdated or is_repaired or old.get("is_inherited") or new["last_label"] != old["last_label"]
+    )
 
 
 def _with_machines(calibration: Entry, machines: dict[str, Any]) -> dict[str, Any]:

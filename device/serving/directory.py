@@ -23,6 +23,7 @@ import os
 import shutil
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -224,6 +225,19 @@ class ReleaseDirectory:
                 path.chmod(mode)
 
 
+def is_current_corrupt(directory: Path) -> bool:
+    """Return whether a release directory has a current version that fails its checksums. This writes nothing."""
+    current = (directory / "current").resolve()
+    try:
+        described = (current / "model.json").read_bytes()
+        if (current / f"model{_SUM}").read_bytes() != _sum((current / "model.card").read_bytes(), described):
+            return True
+        released = Released(current, json.loads(described))
+        return bool(_sha256(released.model) != released.about["sha256"])
+    except OSError:
+        return os.path.exists(current)
+
+
 def _is_card(data: bytes) -> bool:
     """Return whether a card has this software's format; one of another format was left by an earlier version."""
     try:
@@ -284,7 +298,9 @@ def _allow_traversal(state: Path, group: int, name: str, *, keep: Path) -> None:
     if not _can_traverse(state, group):
         for path in state.iterdir():
             if path not in (keep, state / "tasks") and not path.is_symlink():
-                path.chmod(stat.S_IMODE(path.stat().st_mode) & 0o700)
+                # The sensor process is running, and its journal files come and go.
+                with suppress(FileNotFoundError):
+                    path.chmod(stat.S_IMODE(path.stat().st_mode) & 0o700)
         if state.stat().st_gid != group:
             os.chown(state, -1, group)
         state.chmod(stat.S_IMODE(state.stat().st_mode) & 0o700 | 0o010)

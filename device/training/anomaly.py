@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.device.training.window_score import suspects_of, terms_of
+from fleetfed.device.training import window_score
 from fleetfed.shared.data.own_statistics import OwnStatistics
 
 MAX_EXAMPLES: Final = 1000
@@ -28,7 +28,7 @@ class Anomaly:
         error: The mean squared difference between input and reconstruction. Differences are in standard deviations if
             the input is standardized, and otherwise in the input's unit. It is a float for
             one example, and has shape (n,) for a batch. For a detector of channels, it is the larger of the window's
-            shape and level, as a multiple of what is usual for the machine (docs/how-to/sensors.md).
+            Mahalanobis distance and its error, relative to what is usual for the machine (docs/how-to/sensors.md).
         threshold: The error above which an example is an anomaly.
         channel: The index of the channel, along the input's last axis, that most likely causes the error.
     """
@@ -57,13 +57,34 @@ def detect(
         entry: the machine's ``anomaly`` entry; empty if it has none.
         threshold: the largest normal error.
     """
-    if "weights" in entry:
+    if "precision" in entry:
         # An infinite input gives NaN, which is an anomaly.
         with np.errstate(invalid="ignore"):
-            terms = terms_of(x, outputs) * entry["weights"]
-            return Anomaly(terms.sum(axis=2).max(axis=1), threshold, suspects_of(x, terms))
+            distances, contributions = window_score.measure_distances(x, np.array(entry["precision"]))
+            errors = window_score.reconstruction_errors(x, outputs) * entry["error_weights"]
+            causes = window_score.likeliest_causes(x, np.maximum(contributions, errors))
+            return Anomaly(np.maximum(distances, errors.sum(axis=1)), threshold, causes)
     errors = channel_errors(x, outputs, std)
     return Anomaly(errors.mean(axis=1), threshold, errors.argmax(axis=1))
+
+
+def detect_during_outage(window: NDArray[Any], is_stuck: NDArray[np.bool_], entry: Mapping[str, Any]) -> Anomaly | None:
+    """Score one window by the distance of its working channels, or return None without any. The model needs them all.
+
+    Args:
+        window: raw readings of shape (rows, channels). A missing one is NaN.
+        is_stuck: of shape (channels,).
+        entry: the machine's ``anomaly`` entry.
+    """
+    if "precision" not in entry:
+        return None
+    is_broken = is_stuck | np.isnan(window[-window_score.SCORED_ROWS :]).any(axis=0)
+    precision = window_score.marginalize(np.array(entry["precision"]), is_broken)
+    if not precision.any():
+        return None
+    x = np.nan_to_num(statistics_in(entry).standardize(window[None]))
+    distances, contributions = window_score.measure_distances(x, precision)
+    return Anomaly(float(distances[0]), entry["threshold"], int(window_score.likeliest_causes(x, contributions)[0]))
 
 
 def channel_errors(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float]) -> NDArray[np.float64]:

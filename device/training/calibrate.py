@@ -14,9 +14,10 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.own_statistics import find_usual
+from fleetfed.shared.data.own_statistics import find_drifting, find_usual
 from fleetfed.shared.data.readings.examples import MAX_WINDOWS, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
+from fleetfed.shared.data.readings.windows import DAY
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
@@ -39,16 +40,18 @@ def calibrate_detector(
     margin: float,
     interrupted: Callable[[], bool] = bool,
     batches: Batches = uncached,
+    machine: MachineExamples | None = None,
 ) -> dict[str, Any] | None:
     """Return the ``anomaly`` entry for one machine's held-out examples, or None as `describe_threshold` does.
 
     A detector of channels uses all of the machine's windows, because the held-out ones overlap the others anyway.
+    ``machine`` is their origin, if they come from timed readings.
 
     Raises:
         InterruptedCheckError: ``interrupted`` returned true.
     """
     if model.card.series is not None and holdout.statistics:
-        return _calibrate_windows(model, holdout, margin, interrupted)
+        return _calibrate_windows(model, holdout, margin, interrupted, machine)
     errors = []
     for index in np.arange(len(holdout))[-anomaly.MAX_EXAMPLES :]:
         if interrupted():
@@ -65,8 +68,10 @@ def calibrate_detector(
 
 
 def _calibrate_windows(
-    model: Inferring, data: Dataset, margin: float, interrupted: Callable[[], bool]
+    model: Inferring, data: Dataset, margin: float, interrupted: Callable[[], bool], machine: MachineExamples | None
 ) -> dict[str, Any] | None:
+    series = model.card.series
+    assert series is not None
     (own,) = data.statistics
     (windows,) = data.all_inputs.values()
     x = own.standardize(windows[:: math.ceil(len(windows) / MAX_WINDOWS)] * np.float32(data.scales[0]))
@@ -77,16 +82,26 @@ def _calibrate_windows(
     for chunk in np.split(x, range(_CHUNK, len(x), _CHUNK)):
         if interrupted():
             raise InterruptedCheckError
-        parts.append(window_score.terms_of(chunk, model.infer(chunk)))
-    terms = np.concatenate(parts)
-    if not np.isfinite(terms).all():
+        parts.append(window_score.reconstruction_errors(chunk, model.infer(chunk)))
+    errors = np.concatenate(parts)
+    if not np.isfinite(errors).all():
         return None
+    is_dead = np.array([machine is not None and name in machine.dead for name in series.names])
+    is_ignored = is_dead.copy()
+    history_seconds = machine.before - machine.since if machine else len(windows) * series.period
+    if history_seconds < DAY:
+        # A machine that is still warming up would soon leave its usual level.
+        levels = x[:, -window_score.SCORED_ROWS :].mean(axis=1, dtype=np.float64)
+        is_ignored |= find_drifting(levels, levels.var(axis=0) + 1e-11)
+    # The model needs all channels.
+    error_weights = np.zeros(len(is_dead)) if is_dead.any() else window_score.fit_error_weights(errors)
     return {
         "threshold": margin,
         "margin": margin,
         "examples": len(x),
         **own.describe(),
-        "weights": window_score.weigh_terms(terms, window_score.levels_of(x)).tolist(),
+        "precision": window_score.fit_precision(x, is_ignored).tolist(),
+        "error_weights": error_weights.tolist(),
     }
 
 
@@ -106,7 +121,7 @@ def calibrate_machines(
         DataError: the source cannot be read.
         InterruptedCheckError: ``interrupted`` returned true.
     """
-    machines = read_machines(config, model.card, Skipped())
+    machines = read_machines(config, model.card, Skipped(), for_calibration=True)
     return {name: calibrate_machine(model, each, config, margin, interrupted) for name, each in machines.items()}
 
 
@@ -121,6 +136,7 @@ def calibrate_machine(
     card = model.card
     entry: dict[str, Any] = {
         "windows": machine.available if card.is_detector else machine.rows,
+        "time": machine.before,
         "last_label": machine.last_label,
         "serial": machine.serial,
         "stuck_after": machine.stuck_after,
@@ -129,8 +145,8 @@ def calibrate_machine(
         entry["windows"] = machine.normal
         entry["statistics"] = machine.statistics.describe() if machine.statistics else None
     if card.is_detector:
-        entry["anomaly"] = None
+        entry |= {"anomaly": None, "dead": machine.dead, "includes_alarms": machine.includes_alarms}
     if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):
         _, holdout = dataset.split(examples, holdout=config.holdout, seed=config.seed)
-        entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted)
+        entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted, machine=machine)
     return entry

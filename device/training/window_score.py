@@ -1,11 +1,10 @@
-"""The score of a window of standardized readings: the larger of its shape and its level. Pure.
+"""Score a window of standardized readings by the usual pair of process monitoring, and take the larger one. Pure.
 
-An autoencoder that knows slow signals copies any constant level. So its error shows a step, but no fault that lasts.
+- The *distance* is the squared Mahalanobis distance from the machine's mean (Hotelling's T²). It shows a wrong level,
+  and channels that no longer move together.
+- The *error* is the model's squared reconstruction error (SPE). It shows a changed rhythm.
 
-- *Shape* is the squared reconstruction error of the last five rows.
-- *Level* is the square of those rows' mean.
-
-Each term is a weighted sum over the channels. The weights come from the machine's own normal windows.
+Both are means over the last five rows. See Qin, "Statistical process monitoring: basics and beyond" (2003).
 """
 
 from __future__ import annotations
@@ -17,67 +16,85 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.own_statistics import find_drifting
 from fleetfed.shared.model.arrays import Array
 
-Terms = NDArray[np.float64]
-_LEVEL: Final = 1
-_LAST_ROWS: Final = 5
-_FLOOR: Final = 0.01
-"""Keeps a channel that the model copies perfectly from raising an alarm for a tiny error."""
-_QUANTILE: Final = 0.99
-_LEVEL_MARGIN: Final = 3.0
-"""Healthy levels move with the season and the load, so a level must be further off than a shape."""
+SCORED_ROWS: Final = 5
+_VARIANCE_FLOOR: Final = 0.01
+"""Keeps a relation or a reconstruction that has always been exact from raising an alarm for a tiny deviation."""
+_NORMAL_QUANTILE: Final = 0.99
+_ERROR_MARGIN: Final = 3.0
+"""The model has trained on the windows that calibrate it, so their errors are lower than those of later windows."""
 
 
-def levels_of(x: Array) -> Terms:
-    """Return the levels of windows of shape (n, rows, channels), of shape (n, channels)."""
-    levels: Terms = x[:, -_LAST_ROWS:].mean(axis=1, dtype=np.float64)
-    return levels
+def reconstruction_errors(x: Array, outputs: Array) -> Array:
+    """Return errors of shape (n, channels), for windows of shape (n, rows, channels) and their reconstructions."""
+    differences = outputs.reshape(x.shape)[:, -SCORED_ROWS:].astype(np.float64) - x[:, -SCORED_ROWS:]
+    return np.asarray(np.square(differences).mean(axis=1))
 
 
-def terms_of(x: Array, outputs: Array) -> Terms:
-    """Return shape and level, of shape (n, 2, channels), for windows and their reconstructions."""
-    errors = outputs.reshape(x.shape)[:, -_LAST_ROWS:].astype(np.float64) - x[:, -_LAST_ROWS:]
-    return np.stack([np.square(errors).mean(axis=1), np.square(levels_of(x))], axis=1)
+def fit_error_weights(errors: Array) -> Array:
+    """Return each channel's weight, from the `reconstruction_errors` of a machine's normal windows."""
+    # A noisy channel must not hide a quiet one.
+    weights = 1 / (errors.mean(axis=0) + _VARIANCE_FLOOR)
+    return np.asarray(weights / (_ERROR_MARGIN * _normal_limit(errors @ weights)))
 
 
-def suspects_of(x: Array, weighted: Terms) -> NDArray[np.intp]:
-    """Return the channel that most likely causes each window's weighted terms, of shape (n,).
+def fit_precision(x: Array, is_ignored: NDArray[np.bool_]) -> Array:
+    """Return the inverse covariance of normal windows, scaled so that 99 % of them have a distance of at most 1.
 
-    One faulty channel spoils the reconstruction of the healthy ones too. So a channel's term counts more the further
-    its own readings are from the mean.
+    Its shape is (channels, channels). The rows and columns of ignored channels are zero.
+    """
+    rows = x[:, -1].astype(np.float64)
+    covariance = rows.T @ rows / len(rows) + _VARIANCE_FLOOR * np.eye(rows.shape[1])
+    precision = marginalize(np.linalg.inv(covariance), is_ignored)
+    distances, _ = measure_distances(x, precision)
+    return precision / _normal_limit(distances)
+
+
+def _normal_limit(values: Array) -> float:
+    return max(float(np.quantile(values, _NORMAL_QUANTILE)), 1.0)
+
+
+def marginalize(precision: Array, is_ignored: NDArray[np.bool_]) -> Array:
+    """Return the inverse covariance of the other channels, which is the Schur complement, in the same shape."""
+    for channel in np.flatnonzero(is_ignored & (precision.diagonal() > 0)):
+        column = precision[:, channel]
+        precision = precision - np.outer(column, column) / column[channel]
+    return np.asarray(precision * np.outer(~is_ignored, ~is_ignored))
+
+
+def measure_distances(x: Array, precision: Array) -> tuple[Array, Array]:
+    """Return the windows' distances, of shape (n,), and each channel's contribution, of shape (n, channels).
+
+    A contribution is how far the distance would fall without that channel (Alcala and Qin 2009).
+    """
+    rows = x[:, -SCORED_ROWS:].astype(np.float64)
+    weighted = rows @ precision
+    diagonal = np.where(precision.diagonal() > 0, precision.diagonal(), 1)
+    return (weighted * rows).sum(axis=2).mean(axis=1), np.square(weighted).mean(axis=1) / diagonal
+
+
+def likeliest_causes(x: Array, contributions: Array) -> NDArray[np.intp]:
+    """Return a channel for each window, from contributions of shape (n, channels).
+
+    One faulty channel also raises the contributions of related ones. So a channel counts more the further its own
+    readings are from the mean.
     """
     peaks = np.square(x, dtype=np.float64).max(axis=1)
-    suspects: NDArray[np.intp] = (weighted.max(axis=1) * (1 + peaks)).argmax(axis=1)
-    return suspects
-
-
-def weigh_terms(terms: Terms, levels: Terms) -> Terms:
-    """Return weights of shape (2, channels) with which about 99 % of a machine's normal windows score at most 1.
-
-    Args:
-        terms, levels: those of the normal windows, in order of time.
-    """
-    # A noisy channel must not hide a quiet one.
-    weights: Terms = 1 / (terms.mean(axis=0) + _FLOOR)
-    # A machine that is still warming up would soon leave its usual level.
-    weights[_LEVEL, find_drifting(levels, levels.var(axis=0) + 1e-11)] = 0
-    usual = np.maximum(np.quantile((terms * weights).sum(axis=2), _QUANTILE, axis=0), 1)
-    usual[_LEVEL] *= _LEVEL_MARGIN
-    weights /= usual[:, None]
-    return weights
+    return np.asarray((contributions * (1 + peaks)).argmax(axis=1))
 
 
 def describe_levels(entry: Mapping[str, Any]) -> list[str]:
-    """Return for each channel which level alone raises an alarm. It is empty for an ``anomaly`` entry without terms."""
-    if "weights" not in entry:
+    """Return for each channel which level always raises an alarm; nothing if the ``anomaly`` entry has no distance."""
+    if "precision" not in entry:
         return []
+    precision = np.array(entry["precision"])
     lines = []
-    for mean, std, weight in zip(entry["mean"], entry["std"], entry["weights"][_LEVEL], strict=True):
-        if weight:
-            distance = std * math.sqrt(entry["threshold"] / weight)
-            lines.append(f"a level below {mean - distance:.4g} or above {mean + distance:.4g} raises an alarm")
+    for channel, (mean, std) in enumerate(zip(entry["mean"], entry["std"], strict=True)):
+        weight = marginalize(precision, np.arange(len(precision)) != channel)[channel, channel]
+        if weight > 0:
+            limit = std * math.sqrt(entry["threshold"] / weight)
+            lines.append(f"a level below {mean - limit:.4g} or above {mean + limit:.4g} raises an alarm")
         else:
-            lines.append("it drifts, so its level raises no alarm")
+            lines.append("it drifts on the first day or is dead, so its level raises no alarm")
     return lines

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,7 +14,7 @@ from fleetfed.sdk.backtest.replay import FLEET, Backtest
 from fleetfed.sdk.backtest.summary import Summary, Table, percent
 from fleetfed.sdk.backtest.timeline import WEEK, format_duration
 from fleetfed.shared.data.readings.recording import Stretch
-from fleetfed.shared.data.readings.windows import DAY
+from fleetfed.shared.data.readings.windows import DAY, row_of
 from fleetfed.shared.model.arrays import Array
 
 _TOO_MUCH: Final = 0.25
@@ -23,7 +24,7 @@ _WINDOWS_AFTER: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alarm:
-    """One alarm, from its first to its last result with ``alarm``.
+    """One alarm, from its first to its last result with ``alarm``; or one outage of a sensor.
 
     Attributes:
         machine: the machine's name.
@@ -31,6 +32,8 @@ class Alarm:
         score, channel: its highest score, and the channel that most likely caused it.
         fault: the label of the first fault that it overlaps, or an empty string.
         is_open: whether it lasts until the end of the log.
+        is_learned: whether it has ended by being learned as normal.
+        is_outage: whether ``channel`` says which sensor is missing or stuck. The score is then 0.
     """
 
     machine: str
@@ -40,6 +43,8 @@ class Alarm:
     channel: str
     fault: str
     is_open: bool
+    is_learned: bool = False
+    is_outage: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +55,8 @@ class Figures:
         machine_days: the recorded time of all machines since they have learned.
         alarms, alarms_per_machine_day: the number of alarms.
         time_in_alarm, worst_month: their share of that time, and of the worst calendar month with a week of it.
-        time_missing, time_stuck: the shares without a score, because a sensor was missing or stuck.
+        time_missing, time_stuck: the shares in which a sensor was missing or stuck.
+        time_without_score: the share in which no channel was scored.
         faults, faults_found: the labeled faults in the replay, and those during which an alarm was open.
         faults_in_earlier_alarm: the found faults whose alarm began before them, and so may have another cause.
         median_delay: from the start of a found fault to its alarm.
@@ -66,6 +72,7 @@ class Figures:
     worst_month: float | None
     time_missing: float | None
     time_stuck: float | None
+    time_without_score: float | None
     faults: int
     faults_found: int
     faults_in_earlier_alarm: int
@@ -109,9 +116,39 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
                 channel=log.series.names[peak["channel"]],
                 fault=next(labels, ""),
                 is_open=end == len(results),
+                is_learned=end < len(results) and bool(results["learned"][end]),
             )
             alarms.append(alarm)
     return sorted(alarms, key=lambda each: each.since)
+
+
+def list_outages(backtest: Backtest) -> list[Alarm]:
+    """Return the times in which the fleet's sensors were broken. Sensors that fail together are one event."""
+    outages = []
+    for name, results in backtest.results[FLEET].items():
+        log = backtest.logs[name]
+        period = log.series.period
+        events = defaultdict(list)
+        for index, channel in enumerate(log.series.names):
+            for first, end in _runs(results["broken"] & np.uint64(1 << index) != 0):
+                window = log.grid.spans(np.array([row_of(results["time"][first], period)]), backtest.run.card.window)
+                state = ResultState.MISSING if np.isnan(window[..., index]).any() else ResultState.STUCK
+                events[first, end, state].append(channel)
+        for (first, end, state), channels in events.items():
+            subject = channels[0] if len(channels) == 1 else f"each of {', '.join(channels)}"
+            outage = Alarm(
+                machine=name,
+                # The replay skips the rows in which all sensors are silent.
+                since=float(results["time"][first - 1] + period if first else results["time"][0]),
+                before=float(results["time"][end - 1]) + period,
+                score=0.0,
+                channel=f"{subject} is {state}",
+                fault="",
+                is_open=end == len(results),
+                is_outage=True,
+            )
+            outages.append(outage)
+    return outages
 
 
 def summarize(backtest: Backtest) -> Summary:
@@ -120,8 +157,12 @@ def summarize(backtest: Backtest) -> Summary:
     remarks = ["The first part counts as normal, unless it is labeled as a fault."]
     if not figures[FLEET].faults:
         remarks.append("The replay has no labeled fault, so it cannot show how many faults these alarms miss.")
+    if learned := sum(alarm.is_learned for alarm in list_alarms(backtest, FLEET)):
+        remarks.append(f"Alarms that lasted so long that they were learned as normal: {learned}. The table marks them.")
     table = Table.of("", {kind: _described(each) for kind, each in figures.items()})
-    return Summary(figures=figures, tables=[table], remarks=remarks, warnings=_advice(figures[FLEET]))
+    return Summary(
+        figures=figures, tables=[table], remarks=remarks, warnings=_advice(figures[FLEET], list_outages(backtest))
+    )
 
 
 def count_alarms(backtest: Backtest, kind: str) -> Figures:
@@ -154,6 +195,7 @@ def count_alarms(backtest: Backtest, kind: str) -> Figures:
         worst_month=_worst_month(results),
         time_missing=_share(results["state"] == STATES.index(ResultState.MISSING)),
         time_stuck=_share(results["state"] == STATES.index(ResultState.STUCK)),
+        time_without_score=_share(np.isnan(results["score"])),
         faults=len(delays),
         faults_found=len(found),
         faults_in_earlier_alarm=sum(_faults_within(backtest.logs[each.machine], each) for each in alarms),
@@ -184,10 +226,11 @@ def _described(figures: Figures) -> dict[str, str]:
     rows["longest false alarm" if figures.faults else "longest alarm"] = format_duration(figures.longest_false_alarm)
     rows["time with a missing sensor"] = percent(figures.time_missing)
     rows["time with a stuck sensor"] = percent(figures.time_stuck)
+    rows["time without a score"] = percent(figures.time_without_score)
     return rows
 
 
-def _advice(figures: Figures) -> list[str]:
+def _advice(figures: Figures, outages: list[Alarm]) -> list[str]:
     """Return warnings about figures that usually mean a wrong setup."""
     warnings = []
     if (figures.false_time_in_alarm or 0) > _TOO_MUCH:
@@ -196,9 +239,10 @@ def _advice(figures: Figures) -> list[str]:
             "states, such as a whole day. Pass a longer log, or raise --learn"
         )
     if (figures.time_missing or 0) + (figures.time_stuck or 0) > _TOO_MUCH:
+        longest = max(outages, key=lambda outage: outage.before - outage.since)
         warnings.append(
-            "much of the replay has no score, because a sensor is missing or stuck. Leave it out with --channel, or "
-            "raise its `max_gap` in the description"
+            f"much of the replay has a broken sensor, and does not train. In the longest outage, {longest.channel}. "
+            "Leave the sensor out with --channel, or raise its `max_gap` in the description"
         )
     return warnings
 

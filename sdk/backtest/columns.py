@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 
 _LABEL_WORDS: Final = frozenset({"label", "anomaly", "fault", "failure", "changepoint"})
+_FLAGS: Final = frozenset({"0", "1", "0.0", "1.0"})
 _NOT_MEASURED: Final = frozenset({*TIME_KEYS, "id", "index", "millitm", "unnamed0", key_of(UNNAMED)})
 
 
@@ -49,12 +51,14 @@ def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> l
     """Return each file's ``time`` and ``time_format``. One file's dates may settle the format of all.
 
     Raises:
-        ConfigError: a file has no time column, or the order of day and month is unknown.
+        ConfigError: a file has no time column, its times cannot be read, or the order of day and month is unknown.
     """
     columns = {layout: _time_column(layout, hints.time_column) for layout in layouts}
     notes.append(f"The time is in {first_names(sorted(set(columns.values())))}. Without an offset, it counts as UTC.")
     formats = dict.fromkeys(layouts, hints.time_format)
     unclear = [layout for layout in layouts if not hints.time_format and layout.unclear_date(columns[layout])]
+    formats |= {layout: log_times.symmetric_format(layout.times(columns[layout])) for layout in unclear}
+    unclear = [layout for layout in unclear if not formats[layout]]
     if unclear:
         proven = {each for layout in unclear for each in layout.date_formats(columns[layout])}
         if len(proven) != 1:
@@ -63,11 +67,23 @@ def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> l
             raise ConfigError(f"{problem}. Pass --time-format {log_times.format_choices(example)}")
         formats |= dict.fromkeys(unclear, min(proven))
         notes.append(f"Dates have the format {min(proven)}, because some days are after the 12th.")
-    for layout, column in columns.items():
-        cells = layout.columns.get(column.partition("+")[0], [])
-        if not hints.time_format and any(re.match(r"\d\d?\.\d\d?\.", str(cell)) for cell in cells):
-            notes.append("Dotted dates begin with the day.")
+    dotted = [layout for layout in layouts if not hints.time_format and _has_dotted_dates(layout, columns[layout])]
+    dates = itertools.chain.from_iterable(layout.times(columns[layout]) for layout in dotted)
+    if log_times.begins_with_year(dates):
+        formats |= dict.fromkeys(dotted, log_times.YEAR_FIRST)
+        notes.append("Dotted dates begin with the year, because their last part counts the days.")
+    elif dotted:
+        notes.append("Dotted dates begin with the day.")
+    unreadable = [layout.unreadable_time(columns[layout], formats[layout]) for layout in layouts]
+    if all(unreadable):
+        problem = f"{layouts[0].path}: times such as {unreadable[0][:40]!r} cannot be read"
+        raise ConfigError(f'{problem}. Pass --time-column, or a --time-format such as "%d/%m/%Y %H:%M"')
     return [ChannelSource(time=columns[layout], time_format=formats[layout]) for layout in layouts]
+
+
+def _has_dotted_dates(layout: Layout, column: str) -> bool:
+    cells = layout.columns.get(column) or layout.columns.get(column.partition("+")[0], [])
+    return any(re.match(r"\d\d?\.\d\d?\.", str(cell)) for cell in cells)
 
 
 def _time_column(layout: Layout, given: str) -> str:
@@ -99,11 +115,19 @@ def choose_labels(layouts: Sequence[Layout], given: str, notes: list[str]) -> li
     if given == "none":
         return [""] * len(layouts)
     labels = [layout.find([key_of(split_unit(given)[0])] if given else LABEL_KEYS) for layout in layouts]
+    if not given and not any(labels):
+        labels = [_only_flag_column(layout) for layout in layouts]
     if given and not any(labels):
         named_column(layouts[0], given, "--label-column")
     if any(labels):
         notes.append(f"The labels are in {first_names(sorted(set(labels) - {''}))}. --label-column changes that.")
     return labels
+
+
+def _only_flag_column(layout: Layout) -> str:
+    """Return the only column that is named like a label and begins with 0 or 1, or an empty string."""
+    flags = [name for name, cells in layout.columns.items() if _is_label(name) and set(map(str, cells)) <= _FLAGS]
+    return flags[0] if len(flags) == 1 else ""
 
 
 def find_sources(
@@ -138,7 +162,9 @@ def find_sources(
         for field in fields:
             heading = " ".join(names if tag else [*names, field])
             if _is_label(heading) and not any(matching(name, [heading]) for name in hints.channels):
-                notes.append(f"{heading!r} looks like a label, and is not a channel.")
+                notes.append(
+                    f"{heading!r} looks like a label, and is not a channel. If it marks faults, pass --label-column."
+                )
             # WinCC marks restarts with tags such as $RT_OFF$.
             elif channel_name(heading) and not heading.startswith("$RT_"):
                 sources[heading] = replace(time, field=field, where=where)

@@ -17,6 +17,7 @@ from fleetfed.sdk.backtest.proposal import propose
 from fleetfed.shared import toml_text
 from fleetfed.shared.data import files
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings import log_times
 from fleetfed.shared.data.readings.layout import Layout, split_unit
 from fleetfed.shared.data.readings.log_reader import LogReader, unambiguous
 from fleetfed.shared.data.readings.log_records import read_records
@@ -97,7 +98,8 @@ def read_exports(
     joined = {name: _without_stray_times(readings, skipped) for name, readings in joined.items()}
     notes.append(_describe_span(joined))
     if series is None:
-        description, period, channels = propose(list(joined.values()), units, hints, notes)
+        texts = {name for name, cause in skipped if cause is Cause.NOT_A_NUMBER}
+        description, period, channels = propose(list(joined.values()), units, hints, notes, texts=texts)
     else:
         description = ""
         period = series.period
@@ -151,6 +153,9 @@ def _open(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
     layouts = [layout for layout in layouts if layout.columns]
     if not layouts:
         raise ConfigError(f"{', '.join(map(str, paths))}: found no rows. Pass CSV files with a header, or JSON Lines")
+    for layout in layouts:
+        if any(map(log_times.is_date, layout.columns)):
+            raise ConfigError(f"{layout.path} begins with readings. Add a first line with the columns' names")
     if any(layout.thousands == "." for layout in layouts):
         notes.append("Numbers have decimal commas.")
     if any(layout.thousands == "," and layout.has_commas for layout in layouts):
@@ -299,7 +304,10 @@ def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipp
         if cause is Cause.AMBIGUOUS:
             problem = f"{count} readings of {name} are ambiguous: they differ at one time, or in their sender or unit"
             found = first_names(list(layout.columns))
-            raise ConfigError(f"{problem}. Pass --machine-column, --files machines or --time-column (found {found})")
+            raise ConfigError(
+                f"{problem}. Pass --machine-column, --files machines or --time-column (found {found}). If one sensor "
+                "has several readings a second, export the times with milliseconds. In Grafana, turn off Formatted data"
+            )
         if cause is Cause.BAD_TIME and (not machines or any(name in each for each in machines.values())):
             remedy = 'Pass --time-column, or a --time-format such as "%d/%m/%Y %H:%M"'
             raise ConfigError(f"the times of {count} readings of {name} cannot be read. {remedy}")

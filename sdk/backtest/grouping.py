@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fleetfed.sdk.backtest.timeline import WEEK
 from fleetfed.shared.data.readings.log_reader import LogReader
 from fleetfed.shared.model.arrays import Array
 
@@ -53,6 +54,9 @@ def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str
         if any(_compete(*pair) for pair in pairs):
             files = "machines"
             notes.append("Each file is a machine, because their times overlap. --files parts joins them.")
+        elif len(groups) == 1 and not parts[0].machine and _are_far_apart(parts):
+            files = "machines"
+            notes.append("Each file is a machine, because their times are weeks apart. --files parts joins them.")
         elif len(groups) == 1:
             notes.append(f"The {len(paths)} files are parts of one machine's log. --files machines separates them.")
         elif not all(part.machine for part in parts):
@@ -71,6 +75,12 @@ def _directory_name(directory: Path, root: Path) -> str:
     """Return the path below the root without years, and without the months and days below them."""
     dates = re.compile(r"/(19|20)\d\d([-_/]?\d\d?){0,2}(?=/|$)")
     return dates.sub("", directory.as_posix()).removeprefix(dates.sub("", root.as_posix())).strip("/")
+
+
+def _are_far_apart(parts: Sequence[Part]) -> bool:
+    """Return whether the usual gap between parts is longer than two weeks, and than any of them."""
+    starts, ends = np.array(sorted(min(part.spans.values()) for part in parts)).T
+    return bool(np.median(starts[1:] - ends[:-1]) > max(2 * WEEK, *(ends - starts)))
 
 
 def _compete(first: Part, second: Part) -> bool:

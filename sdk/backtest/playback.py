@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,12 +21,13 @@ from fleetfed.shared.data.readings.examples import MachineExamples, choose, wind
 from fleetfed.shared.data.readings.faults import is_kept, kept_spans
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.data.readings.thinning import survives_thinning
 from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import Series
+from fleetfed.shared.model.series import ENOUGH_WINDOWS, Series
 
 STATES: Final = tuple(ResultState)
 _BATCH_VALUES: Final = 1 << 19
@@ -38,15 +38,17 @@ def result_dtype(series: Series) -> np.dtype[Any]:
     """Return the dtype that holds a `SensorResult`.
 
     ``state``, ``channel`` and ``label`` are indices into `STATES`, the channels and the classes. ``score`` also holds a
-    classifier's probability. An absent index is -1, and an absent number is NaN.
+    classifier's probability. An absent index is -1, and an absent number is NaN. ``broken`` has a bit for each
+    missing or stuck channel. ``learned`` marks the result at which an alarm has ended by being learned.
     """
     fields = [("time", "f8"), ("state", "u1"), ("score", "f4"), ("alarm", "?"), ("channel", "i2"), ("label", "i4")]
+    fields += [("broken", "u8"), ("learned", "?")]
     return np.dtype([*fields, ("forecast", "f4", (len(series.channels) if series.horizon else 0,))])
 
 
 def is_answered(results: Array) -> Array:
     """Return for each result whether it has the model's output."""
-    return np.asarray(results["state"] == STATES.index(ResultState.OK))
+    return np.asarray((results["state"] == STATES.index(ResultState.OK)) | np.isfinite(results["score"]))
 
 
 def has_alarms(card: ModelCard) -> bool:
@@ -65,6 +67,7 @@ class MachineLog:
     Attributes:
         recording, series: as given.
         keep_seconds: how long a device with the given ``[data]`` table keeps ordinary readings.
+        capacity_seconds: the readings that fit its store, if it serves only this machine.
         grid: the machine's rows.
         rows: the numbers of those in which any channel has a value.
 
@@ -75,10 +78,10 @@ class MachineLog:
     def __init__(self, name: str, recording: Recording, series: Series, config: DataConfig) -> None:
         self.recording = recording
         self.series = series
-        fitting_rows = config.readings_bytes // (READING.itemsize * len(series.channels))
-        self.keep_seconds = min((config.sensors or SensorConfig()).keep_seconds, fitting_rows * series.period)
-        self.grid = Grid(series, recording, self.keep_seconds)
-        self.rows = reduce(np.union1d, (self.grid.recorded_rows(_MAX_ROWS, at) for at in range(len(series.names))))
+        self.keep_seconds = (config.sensors or SensorConfig()).keep_seconds
+        self.capacity_seconds = config.readings_bytes // (READING.itemsize * len(series.channels)) * series.period
+        self.grid = Grid(series, recording, min(self.keep_seconds, self.capacity_seconds))
+        self.rows = self.grid.rows_of_any_channel(_MAX_ROWS)
         silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
         if silent or not len(self.rows):
             raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names)}")
@@ -126,7 +129,7 @@ class ReplayedMachine:
         """Return the results so far, as an array of `result_dtype`."""
         return np.concatenate(self._results)
 
-    def examples(self, now: float) -> MachineExamples:
+    def examples(self, now: float, *, for_calibration: bool = False) -> MachineExamples:
         """Return the windows that a device would choose from its store at this time."""
         self._alarms |= {each.since: each for each in self._monitor.take_alarms()}
         known = now if self._card.classes else self._start
@@ -137,10 +140,14 @@ class ReplayedMachine:
         stored = {}
         for name, readings in self._log.recording.readings.items():
             times = readings["time"]
-            is_stored = (times >= now - self._log.keep_seconds) | is_kept(times, faults)
-            stored[name] = readings[is_stored & (times < now)]
+            is_stored = (times >= now - self._log.keep_seconds) & (times < now)
+            is_stored[is_stored] = survives_thinning(
+                times[is_stored], self._log.series.period, self._log.capacity_seconds
+            )
+            stored[name] = readings[is_stored | (is_kept(times, faults) & (times < now))]
         recording = Recording(stored, [*self._alarms.values(), *labels])
-        return choose(recording, self._card, windows_per_machine(self._config, self._card, 1), Skipped())
+        most = windows_per_machine(self._config, self._card, 1)
+        return choose(recording, self._card, most, Skipped(), for_calibration=for_calibration)
 
     def serve(
         self, model: Inferring | None, version: int, since: float, before: float, on_rows: Callable[[int], object]
@@ -152,23 +159,35 @@ class ReplayedMachine:
         windows = self._calibrate(model, since, calibration.for_new_version)
         checks = _checks_after(since)
         while len(rows := self._log.rows_between(since, before)):
-            # Each row adds at most one window, so earlier checks would find nothing.
-            lacking = calibration.windows_to_renew(self.entry) - windows
-            earliest = float(rows[0] + max(lacking, 1)) * self._log.series.period
+            earliest = self._earliest_renewal(rows, windows)
             check = min(next(each for each in checks if each >= min(earliest, before)), before)
             self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
             since = check
             if check < before:
                 windows = self._calibrate(model, check, calibration.for_same_version)
 
+    def _earliest_renewal(self, rows: Rows, windows: int) -> float:
+        """Return the time before which a device's checks would renew nothing, so that the replay can skip them."""
+        series = self._log.series
+        # Each row adds at most one window.
+        doubled = rows[0] + calibration.windows_to_renew(self.entry) - windows
+        ready = rows[0] + (ENOUGH_WINDOWS - windows if has_alarms(self._card) else 0)
+        due = row_of(self.entry["time"] + calibration.RENEWAL_SECONDS, series.period) - 1
+        if dead := self.entry.get("dead"):
+            values = self._log.grid.values(np.insert(rows, 0, rows[0] - 1))[:, np.isin(series.names, dead)]
+            has_new_value = (np.isfinite(values[1:]) & (values[1:] != values[:-1])).any(axis=1)
+            due = rows[has_new_value].min(initial=due)
+        return float(max(min(doubled, due), ready, rows[0] + 1)) * series.period
+
     def _calibrate(self, model: Inferring, now: float, rule: Callable[..., Any]) -> int:
-        """Apply a rule of `calibration`, and return the number of windows that the machine has now."""
+        """Apply a rule of `calibration`, and return the machine's number of windows, with those in alarms."""
         old = {"machines": {"": self.entry}} if self.entry else {}
-        entry = calibrate_machine(model, self.examples(now), self._config, self._margin)
+        examples = self.examples(now, for_calibration=True)
+        entry = calibrate_machine(model, examples, self._config, self._margin)
         chosen = rule(old, {"machines": {"": entry}})
         if chosen is not None:
             self.entry = chosen["machines"][""]
-        return int(entry["windows"])
+        return int(entry["windows"]) + examples.alarm_rows
 
     def _release(self, model: Inferring, version: int) -> LoadedModel:
         def run(**inputs: Array) -> dict[str, Array]:
@@ -203,6 +222,8 @@ class ReplayedMachine:
             result.alarm,
             self._channels[result.channel],
             self._classes[result.label],
+            sum(1 << self._channels[name] for name in result.channels),
+            self._monitor.learned_at == time,
             list(result.forecast.values()) if result.forecast else np.nan,
         )
 

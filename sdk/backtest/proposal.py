@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from fleetfed.sdk.backtest.columns import Hints
+from fleetfed.shared.data.readings.stuck import is_switch
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -33,8 +34,17 @@ class Proposal(NamedTuple):
     channels: list[str]
 
 
-def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hints: Hints, notes: list[str]) -> Proposal:
+def propose(
+    machines: Sequence[dict[str, Array]],
+    units: Mapping[str, str],
+    hints: Hints,
+    notes: list[str],
+    *,
+    texts: Collection[str] = (),
+) -> Proposal:
     """Describe the channels in ``units``. Each machine has a sorted array of `READING` for some of them.
+
+    ``texts`` are the channels with values that are not numbers.
 
     Raises:
         ConfigError: no channel is usable, there are too many, or the period is unknown.
@@ -42,6 +52,7 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
     beginnings = [_beginning(machine, hints.learn) for machine in machines]
     early = {name: [each[name] for each in beginnings if len(each.get(name, ()))] for name in units}
     objections = {name: "" if hints.channels else _objection(early[name], len(machines)) for name in units}
+    objections |= {name: "text" for name in texts if objections.get(name) and not early[name]}
     kept = [name for name in units if not objections[name]]
     reasons = []
     for objection in sorted(set(objections.values()) - {""}):
@@ -57,7 +68,8 @@ def propose(machines: Sequence[dict[str, Array]], units: Mapping[str, str], hint
         limit = _limit(early[name])
         key = name if re.fullmatch(r"[\w-]+", name, re.ASCII) else f'"{name}"'
         quoted = json.dumps(unit[:100] if unit.isprintable() else "", ensure_ascii=False)
-        table = f"unit = {quoted}, range = [{-limit:g}, {limit:g}], max_gap = {_max_gap(steps[name], period)!r}"
+        max_gap = _max_gap(early[name], steps[name], period)
+        table = f"unit = {quoted}, range = [{-limit:g}, {limit:g}], max_gap = {max_gap!r}"
         line = f"channels.{key} = {{ {table} }}"
         lines.append(f"# {line}  # {objections[name]}" if objections[name] else line)
     notes.append(f"The channels are {', '.join(kept)}, with a row every {period:g} s. See --channel and --period.")
@@ -119,12 +131,18 @@ def _period(steps: list[Array]) -> float:
     return min(_PERIODS, key=lambda period: abs(math.log(period / usual)))
 
 
-def _max_gap(steps: Array, period: float) -> float:
+def _max_gap(readings: list[Array], steps: Array, period: float) -> float:
     """Return five steps for a regular sensor, and three times the longest silence for one that reports changes."""
     if not len(steps):
         return MAX_ROWS * period
+    values = np.concatenate([machine["value"] for machine in readings])
+    never_repeats = all(np.diff(machine["value"]).all() for machine in readings)
+    if is_switch(values) and (never_repeats or not _is_regular(steps)):
+        return MAX_ROWS * period
+    # A regular sensor with so few values would sometimes send one twice.
+    reports_changes = never_repeats and 2 * len(np.unique(values)) < len(values)
     gap = _GAP_STEPS * max(period, float(np.median(steps)))
-    if not _is_regular(steps):
+    if reports_changes or not _is_regular(steps):
         gap = max(gap, 3 * float(steps.max()))
     return min(round(gap, 2), MAX_ROWS * period)
 

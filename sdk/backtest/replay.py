@@ -24,6 +24,7 @@ from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
+from fleetfed.shared.data.sensor_config import MAX_MACHINES
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -34,7 +35,7 @@ FIRST_ROUNDS: Final = 20
 RENEWAL_ROUNDS: Final = 3
 FLEET: Final = "fleet"
 ALONE: Final = "alone"
-Z_SCORES: Final = "z-scores"
+NO_MODEL: Final = "no model"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +46,7 @@ class Options:
         learn, renew: as for `timeline.plan`.
         margin, data: the devices' ``release.anomaly_margin``, and their ``[data]`` table.
         seed: as for `simulate`.
-        baseline: whether z-scores are replayed too, for a detector.
+        baseline: whether a detector is also replayed with only its Mahalanobis distance.
         alone: whether each of several machines is also replayed with a model that only it trains.
     """
 
@@ -65,7 +66,7 @@ class Backtest:
     Attributes:
         run: the fleet's last model.
         logs: each machine's log.
-        results: for `FLEET`, and for `ALONE` and `Z_SCORES` if replayed, each machine's array of `result_dtype`.
+        results: for `FLEET`, and for `ALONE` and `NO_MODEL` if replayed, each machine's array of `result_dtype`.
         times: when the fleet has trained.
         taught: by class, the largest number of machines that have trained on it at once.
         calibrations: each machine's last ``anomaly`` entry in the fleet. It is empty if there is none.
@@ -82,13 +83,13 @@ class Backtest:
 
 
 class _NoModel:
-    """Always answers the machine's mean, so its errors are z-scores."""
+    """Copies its input, so that only the Mahalanobis distance scores."""
 
     def __init__(self, card: ModelCard) -> None:
         self.card = replace(card, inputs=(replace(card.inputs[0], scaling=Scaling.DEVICE, mean=(), std=()),))
 
     def infer(self, x: Array, *, chunk: int = 0) -> Array:
-        return np.zeros_like(x)
+        return x
 
 
 def series_of(card: ModelCard) -> Series:
@@ -118,13 +119,14 @@ def replay(
     card = start.card
     series = series_of(start.card)
     logs, problems = _usable_logs(recordings, series, options.data)
+    problems += _check_capacity(logs) + _check_period(logs)
     spans = {name: log.span for name, log in logs.items()}
     least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, least_rows=least)
     has_alone = options.alone and len(logs) > 1
-    has_z_scores = options.baseline and card.is_detector
+    has_baseline = options.baseline and card.is_detector
     rows = _count_rows(logs, times, times.releases[0], times.end)
-    on_rows = _counter((1 + has_alone + has_z_scores) * rows, progress)
+    on_rows = _counter((1 + has_alone + has_baseline) * rows, progress)
 
     fleet = _Fleet(start, logs, times, options)
     results = {FLEET: fleet.replay(on_rows)}
@@ -133,8 +135,8 @@ def replay(
         results[ALONE] = {}
         for name, log in logs.items():
             results[ALONE] |= _Fleet(start, {name: log}, times, options).replay(on_rows)
-    if has_z_scores:
-        results[Z_SCORES] = _Fleet(start, logs, times, options, stand_in=_NoModel(card)).replay(on_rows)
+    if has_baseline:
+        results[NO_MODEL] = _Fleet(start, logs, times, options, stand_in=_NoModel(card)).replay(on_rows)
     return Backtest(
         run=fleet.run,
         logs=logs,
@@ -240,6 +242,35 @@ def _usable_logs(
     return logs, problems
 
 
+def _check_capacity(logs: Mapping[str, MachineLog]) -> list[str]:
+    """Return a warning if one device could not store all machines. The replay gives each its own device."""
+    log = next(iter(logs.values()))
+    if len(logs) > MAX_MACHINES:
+        return [f"one device serves at most {MAX_MACHINES} of these {len(logs)} machines. Use several devices"]
+    seconds = log.capacity_seconds / len(logs)
+    if len(logs) == 1 or seconds >= log.keep_seconds:
+        return []
+    return [
+        f"one device for all {len(logs)} machines has room for {timeline.format_duration(seconds)} of each, and would "
+        "thin older readings. The replay gives each machine its own device. Raise data.max_mib or the period"
+    ]
+
+
+def _check_period(logs: Mapping[str, MachineLog]) -> list[str]:
+    """Return a warning if most readings are dropped, because a row takes only the last one of its period."""
+    total = kept = 0
+    for log in logs.values():
+        for readings in log.recording.readings.values():
+            total += len(readings)
+            kept += len(np.unique(np.ceil(readings["time"] / log.series.period)))
+    if 2 * kept >= total:
+        return []
+    return [
+        f"only {kept:,} of {total:,} readings are used, because the logs are faster than the period. Shorten it, or "
+        "average the readings first. For vibration, see examples/vibration.md"
+    ]
+
+
 def _count_rows(logs: Mapping[str, MachineLog], times: timeline.Timeline, since: float, before: float) -> int:
     starts = times.starts
     return sum(len(log.rows_between(starts[name] + since, starts[name] + before)) for name, log in logs.items())
@@ -258,7 +289,7 @@ def _counter(total: int, progress: Callable[[float], object]) -> Callable[[int],
 
 @contextmanager
 def _without_advice() -> Iterator[None]:
-    """Drop the monitor's advice to label a running alarm, which cannot apply to the past."""
+    """Drop the monitor's advice to label a learned alarm. The table marks those."""
     log = getLogger(monitor.__name__)
     level = log.level
     log.setLevel(ERROR)

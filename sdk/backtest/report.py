@@ -35,32 +35,42 @@ _STYLE: Final = (
 
 def strongest(alarms: Iterable[Alarm]) -> list[Alarm]:
     """Return the few alarms with the highest scores."""
-    return sorted(alarms, key=lambda each: -each.score)[:_MAX_ZOOMS]
+    return sorted((alarm for alarm in alarms if not alarm.is_outage), key=lambda alarm: -alarm.score)[:_MAX_ZOOMS]
+
+
+def longest_outages(alarms: Iterable[Alarm]) -> list[Alarm]:
+    """Return the few longest outages."""
+    outages = (alarm for alarm in alarms if alarm.is_outage)
+    return sorted(outages, key=lambda outage: outage.since - outage.before)[:_MAX_ZOOMS]
 
 
 def alarm_row(alarm: Alarm) -> list[str]:
     """Return an alarm's `ALARM_COLUMNS`."""
     duration = format_duration(alarm.before - alarm.since) + (", still open" if alarm.is_open else "")
-    return [alarm.machine, _clock(alarm.since), duration, f"{alarm.score:.1f}", alarm.channel, alarm.fault]
+    if alarm.is_learned:
+        duration += ", then learned as normal"
+    score = "" if alarm.is_outage else f"{alarm.score:.1f}"
+    return [alarm.machine, _clock(alarm.since), duration, score, alarm.channel, alarm.fault]
 
 
 def alarm_record(alarm: Alarm) -> dict[str, Any]:
-    """Return an alarm for JSON and CSV. An open one has no end."""
+    """Return an alarm for JSON and CSV. An open one has no end, and an outage has no score."""
     return {
         "machine": alarm.machine,
         "start": _clock(alarm.since),
         "end": None if alarm.is_open else _clock(alarm.before),
         "seconds": round(alarm.before - alarm.since, 3),
-        "score": round(alarm.score, 2),
+        "score": None if alarm.is_outage else round(alarm.score, 2),
         "channel": alarm.channel,
         "fault": alarm.fault,
+        "learned": alarm.is_learned,
     }
 
 
 def alarm_table(alarms: Iterable[Alarm]) -> str:
     """Return the content of ``alarms.csv``."""
     text = io.StringIO()
-    writer = csv.DictWriter(text, ("machine", "start", "end", "seconds", "score", "channel", "fault"))
+    writer = csv.DictWriter(text, ("machine", "start", "end", "seconds", "score", "channel", "fault", "learned"))
     writer.writeheader()
     for alarm in alarms:
         record = alarm_record(alarm)
@@ -113,7 +123,7 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
     ]
     parts += _plots(backtest, alarms) if plots else ["<p>There are no plots, because Matplotlib was not installed.</p>"]
     if alarms:
-        parts += ["<h2>All alarms</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms))]
+        parts += ["<h2>All alarms and outages</h2>", _table(ALARM_COLUMNS, map(alarm_row, alarms))]
     return "\n".join([*parts, "</html>"])
 
 
@@ -128,7 +138,7 @@ def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
         parts += [f"<h3>{escape(name)}</h3>", _plot(backtest, name, alarms, *log.span)]
         levels = zip(log.series.names, describe_levels(backtest.calibrations[name]), strict=False)
         parts.append(_list(f"{channel}, in the last release: {text}." for channel, text in levels))
-    parts.append("<h2>The strongest alarms</h2>" if alarms else "")
+    parts.append("<h2>The strongest alarms</h2>" if strongest(alarms) else "")
     for alarm in strongest(alarms):
         margin = 3 * (alarm.before - alarm.since)
         parts.append(f"<h3>{escape(alarm.machine)}, {_clock(alarm.since)}: {escape(alarm.channel)}</h3>")
@@ -138,7 +148,7 @@ def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
 
 def _legend(backtest: Backtest) -> str:
     if backtest.run.card.is_detector:
-        return "Alarms are red, labeled faults are black bars"
+        return "Alarms are red, outages are orange, labeled faults are black bars"
     if backtest.run.card.classes:
         return "The fleet's answers are orange, labels are black"
     return "The fleet's forecasts are orange"
@@ -200,7 +210,9 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
         bins.draw_curve(last, shown["time"], np.maximum(shown["score"], 0.01), "tab:blue")
         last.axhline(1, color="tab:red", linewidth=0.8)
         last.set_yscale("log")
-        marks.append(([(each.since, each.before) for each in alarms if each.machine == name], (0, 1), "#d6272850"))
+        events = [alarm for alarm in alarms if alarm.machine == name]
+        marks.append(([(event.since, event.before) for event in events if event.is_outage], (0, 0.15), "#ff7f0ea0"))
+        marks.append(([(event.since, event.before) for event in events if not event.is_outage], (0, 1), "#d6272850"))
         marks.append(([(each.since, each.before) for each in faults_of(log)], (0.95, 0.05), "black"))
 
     for axes, title in zip(panels, titles, strict=True):

@@ -248,11 +248,13 @@ class TextTable:
             # A logger whose first write was lost starts again after the zeros.
             self._line = number
             text = line.lstrip("\0").strip()
+            if text.startswith("PK\x03\x04"):
+                raise ConfigError(f"{self.where} is a workbook or an archive, not a text table; save it as CSV")
+            if text.startswith("PAR1\x15"):
+                raise ConfigError(f"{self.where} is a Parquet file, not a text table; save it as CSV")
             if "\0" in (text or line):
                 unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
                 raise self.error(number, f"{unknown}. If the file is intact, {USE_FUNCTION}")
-            if text.startswith("PK\x03\x04"):
-                raise ConfigError(f"{self.where} is a workbook or an archive, not a text table; save it as CSV")
             # Excel writes and expects this line if the separator differs from that of the system locale.
             if text[:4].lower() == "sep=" and len(text) == 5:
                 told = text[4]

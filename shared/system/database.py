@@ -87,21 +87,20 @@ def check_integrity(connection: sqlite3.Connection, path: Path) -> None:
             raise CorruptStateError(f"the database failed its integrity check: {found}", path)
         # One flipped bit turns a blob into a string. SQLite's check finds that only in STRICT tables.
         for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
-            if _has_wrong_type(connection, table):
+            query = f'SELECT 1 FROM "{table}" WHERE {wrong_type_condition(connection, table)} LIMIT 1'  # noqa: S608
+            if connection.execute(query).fetchall():
                 raise CorruptStateError(f"table {table} has a value that does not match its column's type", path)
 
 
-def _has_wrong_type(connection: sqlite3.Connection, table: str) -> bool:
+def wrong_type_condition(connection: sqlite3.Connection, table: str) -> str:
+    """Return an SQL condition for the rows with a value that does not match its column's type."""
     conditions = []
     for column, declared in connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,)):
         without_length = declared.partition("(")[0]
         valid = _STORAGE_CLASSES.get(without_length)
         if valid:
             conditions.append(f"""typeof("{column}") NOT IN ('null', {valid})""")
-    if not conditions:
-        return False
-    query = f'SELECT 1 FROM "{table}" WHERE {" OR ".join(conditions)} LIMIT 1'  # noqa: S608 - names from the schema
-    return bool(connection.execute(query).fetchall())
+    return " OR ".join(conditions) or "0"
 
 
 def add_missing(connection: sqlite3.Connection, schema: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -70,6 +71,21 @@ def disk_remedy(error: BaseException, directory: Path) -> str:
             remedy = _BY_SQLITE.get(getattr(cause, "sqlite_errorcode", 0) & 0xFF, "")
             return _FULL if remedy == _BROKEN and shutil.disk_usage(directory).free < _ALMOST_FULL else remedy
         cause = cause.__cause__
+    return ""
+
+
+def find_disk_problem(directory: Path) -> str:
+    """Return whether a directory's disk is full or read-only, as a message. A status file cannot report that."""
+    try:
+        disk = os.statvfs(directory)
+    except OSError:
+        return ""
+    if disk.f_flag & os.ST_RDONLY:
+        return f"{directory}: {_READ_ONLY}"
+    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    # Some file systems report no size.
+    if disk.f_blocks and free_blocks * disk.f_frsize < _ALMOST_FULL:
+        return f"{directory}: the disk is full; free some space"
     return ""
 
 

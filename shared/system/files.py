@@ -148,17 +148,22 @@ def lock_file(path: Path, *, wait: bool = False, create: bool = True) -> Iterato
 
 
 @contextmanager
-def lock_directory(directory: Path) -> Iterator[None]:
+def lock_directory(directory: Path, *, may_be_read_only: bool = False) -> Iterator[None]:
     """Lock a state directory against other processes, and create it if it is missing; a crash frees the lock.
 
     Raises:
         DirectoryInUseError: another process uses it.
-        ConfigError: it cannot be written.
+        ConfigError: it cannot be written. With ``may_be_read_only``, an existing lock file is enough.
     """
     with ExitStack() as stack:
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            stack.enter_context(lock_file(directory / "lock"))
+            try:
+                stack.enter_context(lock_file(directory / "lock"))
+            except OSError:
+                if not may_be_read_only:
+                    raise
+                stack.enter_context(lock_file(directory / "lock", create=False))
         except BlockingIOError as error:
             raise DirectoryInUseError(
                 f"the state directory {directory} is in use by another process; stop that process first"

@@ -22,6 +22,8 @@ PAUSE: Final = 0.25
 """Least seconds between two writes of a status file, so that a burst of changes shares one."""
 OLD: Final = 60.0
 """Seconds after which a status file counts as left by a dead or hanging program."""
+_MAX_TOUCH_SECONDS: Final = 90.0
+"""A running device touches its file every minute."""
 WAITS: Final = "takes part in no round:"
 """Marks the problem of a service that runs only to report that it cannot read its state."""
 
@@ -102,6 +104,23 @@ def read(path: Path) -> dict[str, Any]:
     if isinstance(table.get("updated"), int):
         table["updated"] = max(table["updated"], touched)
     return table
+
+
+def with_disk_problem(status: dict[str, Any], path: Path) -> dict[str, Any]:
+    """Add that the disk of a status file is full or read-only, which a running service cannot write there."""
+    # Imported late, because it loads SQLite.
+    from fleetfed.shared.system.fatal import find_disk_problem
+
+    problem = find_disk_problem(path.parent)
+    if not problem:
+        return status
+    is_fresh = unix_ms() / 1000 - path.stat().st_mtime < _MAX_TOUCH_SECONDS
+    is_running = is_fresh and status.get("state") != "stopped" and not find_death(status)
+    if is_running and os.statvfs(path).f_flag & os.ST_RDONLY:
+        # Only this reader's mount is read-only.
+        return status
+    reasons = filter(None, (problem, status.get("not_ready_reason")))
+    return status | {"not_ready_reason": ". Its last report: ".join(reasons), "updated": unix_ms()}
 
 
 def lines(status: Mapping[str, Any]) -> list[str]:

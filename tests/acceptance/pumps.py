@@ -54,6 +54,7 @@ class Pump:
 
     def __init__(self, container: str, name: str, recording: Recording) -> None:
         self.name = name
+        self.has_dead_ammeter = False
         self._command = ("docker", "exec", "-i", container, "mosquitto_pub", "-l", "-t", f"plant/{name}/sensors")
         self._recording = recording
         self._rows = itertools.cycle(recording.normal)
@@ -86,6 +87,8 @@ class Pump:
     def _publish(self, pipe: IO[bytes]) -> None:
         while not self._closed.wait(max(0.01, self._time - time.time())):
             flow, current = next(self._rows).tolist()
+            if self.has_dead_ammeter:
+                current = None
             stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self._time))
             self._time += 1
             pipe.write(json.dumps({"time": stamp, "flow": flow, "motor": {"current": current}}).encode() + b"\n")

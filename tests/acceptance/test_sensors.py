@@ -136,6 +136,52 @@ def test_closed_valve_raises_an_alarm_after_a_reboot(box: Machine, plant: Plant)
     assert_only_the_failing_pump_alarms(box, plant.pumps[box][0])
 
 
+def latest_result(box: Machine, pump: Pump) -> dict[str, Any]:
+    heard = judge.results(box.container)
+    return next((results[-1] for topic, results in heard.items() if f"/{pump.name}/" in topic), {})
+
+
+def test_dead_sensor_is_reported_and_the_other_channel_still_raises_an_alarm(box: Machine, plant: Plant) -> None:
+    pump = plant.pumps[box][1]
+    pump.has_dead_ammeter = True
+    wait_until(lambda: latest_result(box, pump).get("channels") == ["current"])
+    assert not latest_result(box, pump)["alarm"]
+    pump.close_valve()
+    wait_until(lambda: latest_result(box, pump).get("alarm"))
+    pump.open_valve()
+    pump.has_dead_ammeter = False
+
+
+def test_full_or_read_only_card_is_named_and_stops_no_alarm(box: Machine, plant: Plant) -> None:
+    def expect_alarm_and_report(pump: Pump, problem: str) -> None:
+        plant.wait_for_scores()
+        pump.close_valve()
+        wait_until(lambda: latest_result(box, pump).get("alarm"))
+        pump.open_valve()
+        assert problem in box.shell("fleetfed-device status")
+        assert problem in box.shell("! fleetfed join --check 2>&1")
+
+    state = "/var/lib/fleetfed/device/state"
+    box.shell(f"systemctl stop fleetfed-device && cp -a {state} /root/card")
+    box.shell(f"mount -t tmpfs -o size=32m card {state} && cp -a /root/card/. {state} && rm -r /root/card")
+    box.shell(f"mount -o remount,ro {state} && systemctl start fleetfed-device")
+    expect_alarm_and_report(plant.pumps[box][2], "read-only")
+
+    box.shell(f"systemctl stop fleetfed-device && mount -o remount,rw {state}")
+    box.shell(f"! runuser -u fleetfed-device -- cp /dev/zero {state}/other.log")
+    box.shell("systemctl start fleetfed-device")
+    expect_alarm_and_report(plant.pumps[box][3], "the disk is full")
+    process = box.shell("systemctl show --property=MainPID fleetfed-device")
+    box.shell(f"rm {state}/other.log")
+    box.wait("fleetfed join --check")
+    version = ask(box, "round start --rounds 1")["version"]
+    wait_until(lambda: ask(box, "round status")["version"] > version)
+    assert box.shell("systemctl show --property=MainPID fleetfed-device") == process
+
+    box.shell(f"systemctl stop fleetfed-device && cp -a {state} /root/card && umount {state}")
+    box.shell(f"rm -r {state} && mv /root/card {state} && systemctl start fleetfed-device")
+
+
 def test_masks_cannot_be_required_of_one_device(box: Machine) -> None:
     assert "the site main has 1" in box.type("! fleetfed keys policy require-masks").stderr
 

@@ -29,6 +29,9 @@ MAX_WINDOWS: Final = 2000
 _MAX_VALUES: Final = 1 << 22
 """The values of a machine's latest rows among which windows are chosen."""
 _LONGEST_ALARMS: Final = 3
+_MAX_ALARM_SHARE: Final = 1 / 3
+"""Alarms that cover more of the history are the new normal, and train. Otherwise, they would hide every later fault."""
+_DAYS_PER_WEEK: Final = 7
 _LEFT_OUT: Final = -1
 _UNLABELED: Final = 0
 _DECLARED_NORMAL: Final = 1
@@ -46,6 +49,10 @@ class MachineExamples:
         y: later rows of shape (n, channels), int32 classes of shape (n,), or shape (n, 0) for a detector.
         available: the number of complete windows that they were chosen from.
         rows: the number of recorded rows.
+        since, before: the Unix times at which those rows begin and end.
+        alarm_rows: the length of the alarms that are left out, but may count as normal later.
+        includes_alarms: whether the alarms have lasted so long that all of them count as normal.
+        dead: the channels that are zero in ``x``, because they were broken for most of a week, in a calibration.
         stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
         last_label: a number that changes with each new label.
         serial: that of the `Recording`.
@@ -59,6 +66,11 @@ class MachineExamples:
     y: Array
     available: int
     rows: int
+    since: float
+    before: float
+    alarm_rows: int
+    includes_alarms: bool
+    dead: list[str]
     stuck_after: list[int]
     last_label: int
     serial: int
@@ -77,8 +89,10 @@ def has_readings(config: DataConfig, card: ModelCard | None) -> bool:
     return logs.is_log(config.path, config, card)
 
 
-def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict[str, MachineExamples]:
-    """Return the examples of each machine in the store or the log, and count the input that is skipped.
+def read_machines(
+    config: DataConfig, card: ModelCard, skipped: Skipped, *, for_calibration: bool = False
+) -> dict[str, MachineExamples]:
+    """Return the result of `choose` for each machine in the store or the log, and count the input that is skipped.
 
     Raises:
         DataError: the source cannot be read, or the settings lack a channel that the model needs.
@@ -104,7 +118,7 @@ def read_machines(config: DataConfig, card: ModelCard, skipped: Skipped) -> dict
             recording = store.read_recording(config.readings, name, card.series.units, old_faults=bool(card.classes))
         else:
             recording = logged[name]
-        found[name] = choose(recording, card, most, skipped)
+        found[name] = choose(recording, card, most, skipped, for_calibration=for_calibration)
     return found
 
 
@@ -114,11 +128,15 @@ def windows_per_machine(config: DataConfig, card: ModelCard, machines: int) -> i
     return min(MAX_WINDOWS, max(fitting // max(machines, 1), 1))
 
 
-def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -> MachineExamples:
+def choose(
+    recording: Recording, card: ModelCard, most: int, skipped: Skipped, *, for_calibration: bool = False
+) -> MachineExamples:
     """Return at most ``most`` windows without a gap or a stuck sensor.
 
     A classifier gets the windows that lie within one label. Other models get none with a labeled fault, or with one
-    of the three longest alarms.
+    of the three longest alarms while those are rare.
+
+    A detector's windows ``for_calibration`` do without a dead sensor, so that the other channels follow the seasons.
     """
     series = card.series
     size = card.window
@@ -126,10 +144,14 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     grid = Grid(series, recording)
     rows = _candidate_rows(grid, recording, card)
     values = grid.values(rows)
-    oldest = rows[0] * series.period if len(rows) else 0.0
-    if card.classes and len(rows):
-        oldest = max(oldest, rows[-1] * series.period - STATISTICS_SECONDS)
+    since, before = (float(rows[0] * series.period), float((rows[-1] + 1) * series.period)) if len(rows) else (0.0, 0.0)
+    labels = [stretch for stretch in recording.stretches if stretch.label != ALARM]
+    oldest = max(since, before - STATISTICS_SECONDS) if card.classes else since
     stretches = _without_short_alarms(recording.stretches, oldest)
+    alarm_seconds = _unlabeled_alarm_seconds(stretches, since, before)
+    includes_alarms = not card.classes and alarm_seconds > _MAX_ALARM_SHARE * (before - since)
+    if includes_alarms:
+        stretches = labels
     if card.classes:
         groups = _paint(rows, classify_stretches(stretches, card, skipped), series, _LEFT_OUT)
     else:
@@ -137,11 +159,15 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     lowest_declared = 0 if card.classes else _DECLARED_NORMAL
     is_declared = groups >= lowest_declared
     stuck_after = []
-    is_broken = np.zeros(len(rows), np.bool_)
-    for column in values.T:
+    is_outage = np.isnan(values)
+    for channel, column in enumerate(values.T):
         limit, is_stuck = find_stuck(column, size, is_declared)
         stuck_after.append(limit)
-        is_broken |= is_stuck | np.isnan(column)
+        is_outage[:, channel] |= is_stuck
+    is_dead = np.zeros(len(series.channels), np.bool_)
+    if for_calibration and card.is_detector and card.scales_on_device:
+        is_dead = _find_dead(is_outage, rows, series.period, size)
+    is_broken = np.asarray(is_outage[:, ~is_dead].any(axis=1))
     groups[is_broken] = _LEFT_OUT
 
     ends = _complete_spans(rows, groups, size + series.horizon, same_group=bool(card.classes)) - series.horizon
@@ -151,12 +177,18 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
         y = groups[chosen]
     elif series.horizon:
         y = values[chosen + series.horizon]
-    labels = [each for each in recording.stretches if each.label != ALARM]
+    x = grid.windows(rows[chosen], card.input_shape[0])
+    x[..., is_dead] = 0
     examples = MachineExamples(
-        x=grid.windows(rows[chosen], card.input_shape[0]),
+        x=x,
         y=y,
         available=len(ends),
         rows=len(rows),
+        since=since,
+        before=before,
+        alarm_rows=0 if includes_alarms or card.classes else math.ceil(alarm_seconds / series.period),
+        includes_alarms=includes_alarms,
+        dead=[series.names[channel] for channel in np.flatnonzero(is_dead)],
         stuck_after=stuck_after,
         last_label=zlib.crc32(repr(labels[-1:]).encode()),
         serial=recording.serial,
@@ -171,12 +203,37 @@ def choose(recording: Recording, card: ModelCard, most: int, skipped: Skipped) -
     return replace(examples, statistics=statistics, normal=count, seasons=normal.seasons(rows[chosen]))
 
 
+def _unlabeled_alarm_seconds(stretches: list[Stretch], since: float, before: float) -> float:
+    """Return the time in alarms that no label overrides. Rows would not do, because a full store thins old ones."""
+    spans = np.clip([stretch[:2] for stretch in stretches], since, before)
+    edges = np.unique(spans)
+    is_alarm = np.zeros(len(edges), np.bool_)
+    for stretch, span in zip(stretches, spans, strict=True):
+        is_alarm[slice(*np.searchsorted(edges, span))] = stretch.label == ALARM
+    return float(np.diff(edges)[is_alarm[:-1]].sum())
+
+
+def _find_dead(is_outage: NDArray[np.bool_], rows: Rows, period: float, window: int) -> NDArray[np.bool_]:
+    """Return for each channel whether it has worked for less than a day of the latest week, while another one has.
+
+    So a repaired sensor joins the calibration once it has seen every time of day.
+    """
+    if not len(rows) or np.ptp(rows) * period < DAY:
+        return np.zeros(is_outage.shape[1], np.bool_)
+    week = slice(-math.ceil(_DAYS_PER_WEEK * DAY / period), None)
+    counts = []
+    for column in is_outage[week].T:
+        groups = np.where(column, _LEFT_OUT, _UNLABELED).astype(np.int32)
+        counts.append(len(_complete_spans(rows[week], groups, window, same_group=False)))
+    return np.array(counts) < max(counts) / _DAYS_PER_WEEK
+
+
 def _candidate_rows(grid: Grid, recording: Recording, card: ModelCard) -> Rows:
     """Return the latest rows that fit. For a classifier, those of older faults take up to half of the room."""
     series = card.series
     assert series is not None
     most = _MAX_VALUES // max(len(series.channels), 4)
-    latest = grid.recorded_rows(most)
+    latest = grid.rows_of_any_channel(most) if card.is_detector else grid.recorded_rows(most)
     if not card.classes or not len(latest):
         return latest
     spans = kept_spans(recording.stretches, series.period)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -146,7 +146,20 @@ class Layout:
 
     def date_formats(self, column: str) -> set[str]:
         """Return the formats that such dates prove. This reads the whole file."""
-        return log_times.fitting_formats(log_times.time_cell(record, column) for record in self._records())
+        return log_times.fitting_formats(self.times(column))
+
+    def times(self, column: str) -> Iterator[Any]:
+        """Yield each record's time as it is written."""
+        return (log_times.time_cell(record, column) for record in self._records())
+
+    def unreadable_time(self, column: str, time_format: str) -> str:
+        """Return one of the first records' times if none of them can be read, or an empty string."""
+        cells = [log_times.time_cell(record, column) for record in self._sample]
+        for cell in cells:
+            with suppress(SkippedError):
+                log_times.parse_time(cell, time_format)
+                return ""
+        return str(next(filter(None, cells), ""))
 
     def _records(self) -> Generator[Record, None, None]:
         return read_records(self.path, Skipped(), may_grow=False)

@@ -16,12 +16,14 @@ CLOCK: Final = re.compile(
     r"(\d\d?):(\d\d?)(?::(\d\d?(?:[.,]\d+)?))?\s*([AP]M)?\s*(?:Z|UTC|GMT)?(?:([+-])(\d\d):?(\d\d)?)?(?: [A-Z]{3,4})?",
     re.IGNORECASE,
 )
-_DATE_AND_CLOCK: Final = re.compile(r"(.+?)(?:[ T,_]+(\d\d?:.*))?")
-_EITHER_ORDER: Final = re.compile(r"\s*(\d\d?)([/-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
+_DATE_AND_CLOCK: Final = re.compile(r"(.+?)(?:[ T,_]+(\d\d?:.*|(?<=[./-]\d\d )\d\d|(?<=\d{4} )\d\d))?")
+_EITHER_ORDER: Final = re.compile(r"\s*(\d\d?)([/ -])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
 _DATES: Final = (
     *("%d.%m.%Y", "%d.%m.%y", "%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y%m%d"),
     *("%d-%b-%Y", "%d-%b-%y", "%d %b %Y", "%b %d, %Y"),
 )
+_SHORT_DOTTED: Final = re.compile(r"\s*(\d\d\.\d\d\.\d\d)\b")
+YEAR_FIRST: Final = "%y.%m.%d"
 _MONTHS: Final = 12
 
 
@@ -54,7 +56,8 @@ def parse_time(cell: Any, time_format: str = "") -> float:
         if "%H" in time_format or "%I" in time_format:
             return _strptime(text, time_format)
         if parts := _DATE_AND_CLOCK.fullmatch(text):
-            return _midnight(parts[1], time_format) + _seconds_of_day(parts[2] or "0:00")
+            clock = parts[2] or "0"
+            return _midnight(parts[1], time_format) + _seconds_of_day(clock if ":" in clock else f"{clock}:00")
     except (ValueError, re.error):
         pass
     raise SkippedError(Cause.BAD_TIME)
@@ -83,7 +86,7 @@ def fitting_formats(cells: Iterable[Any]) -> set[str]:
         if found := _EITHER_ORDER.match(str(cell)):
             first, mark, second, year = found.groups()
             # 30-04-03 may also begin with the year.
-            if mark == "-" and len(year) == 2:
+            if mark != "/" and len(year) == 2:
                 continue
             year_format = "%Y" if len(year) == 4 else "%y"
             if int(first) > _MONTHS >= int(second):
@@ -91,6 +94,34 @@ def fitting_formats(cells: Iterable[Any]) -> set[str]:
             elif int(second) > _MONTHS >= int(first):
                 formats.add(mark.join(("%m", "%d", year_format)))
     return formats
+
+
+def symmetric_format(cells: Iterable[Any]) -> str:
+    """Return a format if the order does not matter, because every date is like 11/11/2030; else an empty string."""
+    date_format = ""
+    for cell in cells:
+        if match := _EITHER_ORDER.match(str(cell)):
+            first, mark, second, year = match.groups()
+            if int(first) != int(second) or (mark != "/" and len(year) == 2):
+                return ""
+            date_format = mark.join(("%d", "%m", "%Y" if len(year) == 4 else "%y"))
+    return date_format
+
+
+def begins_with_year(cells: Iterable[Any]) -> bool:
+    """Return whether dates such as 21.04.08 are `YEAR_FIRST`, because the first two are then within a month."""
+    first = ""
+    for cell in filter(None, cells):
+        match = _SHORT_DOTTED.match(str(cell))
+        if match is None:
+            return False
+        first = first or match[1]
+        if match[1] != first:
+            try:
+                return abs(_strptime(match[1], YEAR_FIRST) - _strptime(first, YEAR_FIRST)) < 28 * 86_400
+            except ValueError:
+                return False
+    return False
 
 
 def format_choices(cell: str) -> str:

@@ -94,7 +94,9 @@ def _only_match(name: str, candidates: list[str], layout: Layout) -> str:
 def _date_format(layout: Layout, column: str) -> str:
     example = layout.unclear_date(column)
     if not example:
-        return ""
+        return log_times.YEAR_FIRST if log_times.begins_with_year(layout.times(column)) else ""
+    if symmetric := log_times.symmetric_format(layout.times(column)):
+        return symmetric
     formats = layout.date_formats(column)
     if len(formats) != 1:
         remedy = f"Set `time_format` to {log_times.format_choices(example)} for each of data.sensors.channels"

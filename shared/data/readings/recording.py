@@ -55,7 +55,7 @@ class Recording:
     Attributes:
         readings: an array of `READING` for each channel's name, in any order.
         stretches: alarms and labels. A later one overrides an earlier one.
-        serial: a number that differs from that of an erased machine with the same name; 0 for a log.
+        serial: a number that differs from that of an erased machine with the same name; 0 for a log, or if it is lost.
     """
 
     readings: dict[str, Array] = field(default_factory=dict)

@@ -12,7 +12,7 @@ import logging
 import secrets
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import chain
@@ -23,10 +23,19 @@ import numpy as np
 
 from fleetfed.shared.data.readings.faults import distance_from_onset, is_kept, kept_spans
 from fleetfed.shared.data.readings.recording import ALARM, NO_END, READING, Recording, Stretch
+from fleetfed.shared.data.readings.thinning import drop_priority
 from fleetfed.shared.data.retention import CLOCK_SCHEMA, DatedRows, RetentionClock
-from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem
+from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem, StorageError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.system.database import WrongSchemaError, open_database, storage_errors, transaction
+from fleetfed.shared.system import salvage
+from fleetfed.shared.system.database import (
+    WrongSchemaError,
+    check_integrity,
+    open_database,
+    storage_errors,
+    transaction,
+)
+from fleetfed.shared.system.fatal import find_disk_problem
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +56,15 @@ CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL, serial INTEGE
 CREATE INDEX fault_times ON fault_readings (machine, latest, earliest);
 {CLOCK_SCHEMA}"""
 _ROWS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
-_SUFFIXES: Final = ("", "-wal", "-shm")
+_ADD_LOST_MACHINES: Final = """
+INSERT OR IGNORE INTO machines (name, state, serial) SELECT machine, x'', 0 FROM readings
+"""
+_SHORTEST_HISTORY: Final = """
+SELECT max(seconds), max(span) FROM (
+    SELECT machine, sum(latest - earliest + :period) AS seconds, max(latest) - min(earliest) + :period AS span
+    FROM readings GROUP BY machine, channel
+) GROUP BY machine ORDER BY 1 LIMIT 1
+"""
 _LARGEST_MACHINE: Final = """
 SELECT machine, sum(is_fault * bytes) > sum(bytes) / 2 FROM (
     SELECT machine, length(packed) AS bytes, 0 AS is_fault FROM readings
@@ -81,12 +98,14 @@ class Changes:
 
 
 class ReadingStore:
-    """Writes the file, for one process at a time. A corrupt file is replaced by an empty one.
+    """Writes the file, for one process at a time. A corrupt file is rebuilt from its readable rows.
+
+    A file that cannot be written is opened for reading. Each write then tries again to open it.
 
     Args:
         path: the file.
         units: the unit of each channel.
-        most_bytes: the size beyond which the oldest readings are deleted.
+        most_bytes: the size beyond which old readings are thinned.
 
     Attributes:
         period: the seconds between stored readings. It determines how much is kept before a fault.
@@ -100,15 +119,33 @@ class ReadingStore:
         self._units = units
         self._most_bytes = most_bytes
         self.period = 1.0
+        self._connect()
+
+    def _connect(self) -> None:
+        self._write_problem = ""
         try:
-            self._db = self._open()
+            self._db = self._open_or_rebuild()
+        except (StorageError, sqlite3.Error, OSError) as error:
+            self._write_problem = find_disk_problem(self._path.parent) or str(error)
+            self._db = _open_unwritable(self._path)
+
+    def _require_writable(self) -> None:
+        if self._write_problem and not find_disk_problem(self._path.parent):
+            self._db.close()
+            self._connect()
+        if self._write_problem:
+            raise StorageError(self._write_problem)
+
+    def _open_or_rebuild(self) -> sqlite3.Connection:
+        salvage.finish_rebuild(self._path)
+        try:
+            return self._open()
         except WrongSchemaError:
             raise
         except CorruptStateError as error:
-            _log.error("the stored readings and labels are lost, and the device collects new ones: %s", error)
-            for suffix in _SUFFIXES:
-                Path(f"{path}{suffix}").unlink(missing_ok=True)
-            self._db = self._open()
+            _log.error("some stored readings or labels are lost, and the device keeps the readable ones: %s", error)
+        salvage.rebuild(self._path, SCHEMA, _ADD_LOST_MACHINES)
+        return self._open()
 
     def _open(self) -> sqlite3.Connection:
         pragmas = ("secure_delete = ON", "cache_size = 64", "journal_size_limit = 4194304")
@@ -128,6 +165,12 @@ class ReadingStore:
         with storage_errors(self._path):
             stored = _serial(self._db, machine)
         return secrets.randbits(48) if stored is None else stored
+
+    def shortest_history(self) -> tuple[float, float]:
+        """Return the seconds of readings of the machine with the fewest, and the seconds over which they are spread."""
+        with storage_errors(self._path):
+            seconds, span = self._db.execute(_SHORTEST_HISTORY, {"period": self.period}).fetchone() or (0.0, 0.0)
+        return min(seconds, span), span
 
     def count_labels(self, machine: str, since: float = 0.0) -> int:
         """Return the number of a machine's labels that end after a Unix time."""
@@ -156,6 +199,7 @@ class ReadingStore:
 
     def write(self, changes: Mapping[str, Changes]) -> None:
         """Store the changes of all machines at once, so that no reading is visible without its alarm."""
+        self._require_writable()
         with storage_errors(self._path), transaction(self._db):
             for machine, each in changes.items():
                 self._write(machine, each)
@@ -168,12 +212,15 @@ class ReadingStore:
                 if has_mostly_faults:
                     self._shorten_faults(machine)
                 else:
-                    self._drop_oldest(machine)
+                    self._thin(machine)
 
-    def _drop_oldest(self, machine: str) -> None:
+    def _thin(self, machine: str) -> None:
         spans = self._spans(machine)
-        numbers = self._db.execute("SELECT id FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
-        for (number,) in numbers[: len(numbers) // _STEPS + 1]:
+        rows = self._db.execute("SELECT id, latest FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
+        older_half = rows[: len(rows) // 2 + 1]
+        priorities = drop_priority(np.array([latest for _, latest in older_half]), self.period)
+        for index in np.argsort(-priorities, kind="stable")[: len(rows) // _STEPS + 1]:
+            number, _ = older_half[index]
             self._keep_faults(number, spans, NO_END)
             self._db.execute("DELETE FROM readings WHERE id = ?", (number,))
 
@@ -234,6 +281,7 @@ class ReadingStore:
 
         With ``keeps_faults``, labeled faults do not expire. They also outlast their machine.
         """
+        self._require_writable()
         before = clock.cutoff(keep_seconds, now)
         with storage_errors(self._path):
             with transaction(self._db):
@@ -278,6 +326,7 @@ class ReadingStore:
 
     def remove(self, machine: str) -> bool:
         """Erase one machine, and return whether anything was stored about it."""
+        self._require_writable()
         changes = self._db.total_changes
         with storage_errors(self._path):
             with transaction(self._db):
@@ -292,6 +341,21 @@ class ReadingStore:
         (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
         kept = _unpack(packed, before).tobytes()
         self._db.execute("UPDATE readings SET earliest = ?, packed = ? WHERE id = ?", (before, kept, number))
+
+
+def _open_unwritable(path: Path) -> sqlite3.Connection:
+    """Open a store for reading. If it is also corrupt or missing, return what results need of it, in memory."""
+    with suppress(StorageError, sqlite3.Error, OSError, UnicodeDecodeError), ExitStack() as opened:
+        db = opened.enter_context(closing(salvage.open_read_only(path)))
+        check_integrity(db, path)
+        if db.execute("PRAGMA user_version").fetchone() == (VERSION,):
+            opened.pop_all()
+            return db
+    db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+    db.executescript(SCHEMA)
+    with suppress(sqlite3.Error, OSError):
+        salvage.copy_readable_rows(path, db, ("machines", "stretches"))
+    return db
 
 
 @contextmanager

@@ -10,10 +10,15 @@ from numpy.typing import NDArray
 from fleetfed.shared.model.arrays import Array
 
 _MIN_CHANGES: Final = 20
-"""A channel with fewer changes may be a switch or a set point, and is never stuck."""
+"""A channel with fewer changes may be a set point, and is never stuck."""
 _USUAL: Final = 3
 """A pause that occurred this often is usual, such as that of a machine that stands still at night."""
 _FACTOR: Final = 4
+
+
+def is_switch(values: Array) -> bool:
+    """Return whether a channel has at most two values. A switch may rest for any time."""
+    return bool(np.isin(values, (values.min(), values.max())).all())
 
 
 def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tuple[int, NDArray[np.bool_]]:
@@ -27,7 +32,7 @@ def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tu
     is_known = np.isfinite(values)
     is_stuck = np.zeros(len(values), np.bool_)
     changes = np.flatnonzero(np.diff(values[is_known])) + 1
-    if len(changes) < _MIN_CHANGES:
+    if len(changes) < _MIN_CHANGES or is_switch(values[is_known]):
         return 0, is_stuck
     pauses = np.diff(changes, prepend=0, append=is_known.sum()).astype(np.intp)
     # The last pause has not ended, and must not raise its own limit.

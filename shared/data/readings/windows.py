@@ -84,6 +84,15 @@ class Grid:
             parts += [np.where(np.isnan(single_days), median, single_days), median]
         return np.concatenate(parts, axis=1)
 
+    def rows_of_any_channel(self, most: int) -> Rows:
+        """Return the latest rows in which any channel has a value, in order."""
+        rows = self.recorded_rows(most)
+        for index in range(1, len(self._channels)):
+            more = self.recorded_rows(most, index)
+            if not np.array_equal(rows, more):
+                rows = np.union1d(rows, more)[-most:]
+        return rows
+
     def recorded_rows(self, most: int, index: int = 0) -> Rows:
         """Return the latest rows in which one channel has a value, in order. A gap of years costs nothing."""
         channel = self._channels[index]

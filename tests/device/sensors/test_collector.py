@@ -96,7 +96,7 @@ class Device:
 
     def examples(self, kind: str = "detector") -> dataset.Dataset:
         self.collector.save(self.now)
-        return dataset.load(self.config.data, model(kind).card)
+        return dataset.load(self.config.data, model(kind, self.series.period).card)
 
 
 @pytest.fixture
@@ -172,7 +172,7 @@ def test_a_new_machine_is_learning_until_it_has_statistics_of_its_own(watching: 
 
 def test_an_alarm_outlasts_releases_and_restarts_until_it_is_declared_normal(watching: Device) -> None:
     began = watching.now
-    assert watching.run(rows(200, seed=1) * FAULT)["channel"] == "flow"
+    assert watching.run(rows(100, seed=1) * FAULT)["channel"] == "flow"
     watching.restart()
     watching.release(model())
     assert watching.examples().x[..., 0].min() > 95
@@ -183,24 +183,71 @@ def test_an_alarm_outlasts_releases_and_restarts_until_it_is_declared_normal(wat
     assert not watching.run(rows(1, seed=3) * FAULT)["alarm"]
 
 
-def test_a_release_that_would_miss_the_fault_does_not_end_its_alarm(watching: Device) -> None:
-    watching.run(rows(20, seed=1) * FAULT)
-    about: dict[str, Any] = dict(watching.current.about, version=2)
-    about["machines"]["p1"]["anomaly"]["threshold"] = 1e6
-    watching.releases.directory.put(watching.current.path, model().card.encode(), about)
-    watching.restart()
-    assert watching.run(rows(20, seed=2) * FAULT)["alarm"]
-    assert not watching.run(rows(2 * WINDOW))["alarm"]
+@pytest.fixture
+def hourly(device: Device) -> Device:
+    """Return a device with a release, and with four weeks of a row an hour."""
+    built = scaled(model("detector", 3600), 0)
+    device.now -= device.now % 3600
+    device.series = built.card.series
+    device.restart()
+    device.run(rows(24 * 28))
+    device.release(built)
+    return device
+
+
+def run_days(device: Device, count: int, factors: Any) -> list[Any]:
+    """Return each day's last result. The device checks its calibration every day, and gets no release."""
+    results = []
+    for day in range(count):
+        for row in rows(24, seed=day) * factors:
+            result = device.run(row[None])
+            device.collector.save_if_due(device.now)
+        results.append(result)
+        device.calibrate()
+    return results
 
 
 @pytest.mark.long
-def test_an_alarm_outlasts_the_normal_readings(watching: Device) -> None:
-    watching.run(rows(20, seed=1) * FAULT)
-    watching.outlast_retention()
-    watching.run(rows(300, seed=2) * FAULT)
-    watching.collector.save_if_due(watching.now)
-    watching.release(model())
-    assert watching.run(rows(1) * FAULT)["score"] > 1
+def test_seasonal_alarm_ends_without_a_release_and_is_logged_as_learned(hourly: Device, caplog) -> None:
+    assert [result["alarm"] for result in run_days(hourly, 15, FAULT)] == [True] * 14 + [False]
+    assert caplog.text.count("learned as normal") == 1
+    assert hourly.run(rows(WINDOW) * FAULT * [1, 1.1])["alarm"]
+
+
+@pytest.mark.long
+def test_labeled_fault_is_never_learned(hourly: Device) -> None:
+    began = hourly.now
+    run_days(hourly, 15, FAULT)
+    hourly.send("out/p1/label", label="valve", since=began, before=hourly.now + 1)
+    hourly.calibrate()
+    assert hourly.run(rows(WINDOW) * FAULT)["alarm"]
+    assert hourly.examples().x[..., 0].min() > 95
+
+
+@pytest.mark.long
+def test_dead_sensor_leaves_the_other_channel_calibrated_and_is_scored_after_its_repair(hourly: Device) -> None:
+    assert not any(result["alarm"] for result in run_days(hourly, 1, [np.nan, 1]))
+    first, *_, last = run_days(hourly, 15, [np.nan, 1.1])
+    assert (first["alarm"], first["channel"], last["alarm"], last["channels"]) == (True, "current", False, ["flow"])
+    assert hourly.current.latest().about["machines"]["p1"]["dead"] == ["flow"]
+    run_days(hourly, 2, [1, 1])
+    assert hourly.run(rows(WINDOW) * FAULT)["alarm"]
+
+
+def test_unwritable_store_keeps_scores_and_labels_and_delays_forget_loudly(watching: Device, caplog) -> None:
+    watching.run(rows(1), "typo")
+    # Opening fails on this directory, even for root.
+    obstacle = Path(f"{watching.path}-partial")
+    obstacle.mkdir()
+    watching.restart()
+    assert watching.run(rows(3) * FAULT)["alarm"]
+    watching.send("out/p1/label", label="valve", since=watching.now - 3)
+    watching.send("out/typo/label", label="forget")
+    assert not watching.collector.save(watching.now)
+    assert (watching.collector.unerased, "'typo' is not erased" in caplog.text) == ({"typo"}, True)
+    obstacle.rmdir()
+    watching.collector.save_if_due(watching.now + 60)
+    assert (list(watching.store.machines()), watching.store.count_labels("p1")) == (["p1"], 1)
 
 
 def test_a_release_renews_the_statistics(watching: Device) -> None:
@@ -211,13 +258,13 @@ def test_a_release_renews_the_statistics(watching: Device) -> None:
 
 @pytest.mark.parametrize(("current", "state"), [(np.nan, "missing"), (85, "missing"), (10, "stuck")])
 @pytest.mark.long
-def test_a_faulty_sensor_is_named_and_never_normal(watching: Device, current: float, state: str) -> None:
+def test_a_faulty_sensor_is_named_and_raises_no_alarm(watching: Device, current: float, state: str) -> None:
     values = rows(WINDOW, seed=1)
     values[:, 1] = current
     watching.run(values[:5])
     watching.restart()
     result = watching.run(values[5:])
-    assert (result["state"], result["channels"], result["score"]) == (state, ["current"], None)
+    assert (result["state"], result["channels"], result["alarm"]) == (state, ["current"], False)
     assert watching.run(rows(WINDOW))["state"] == "ok"
 
 

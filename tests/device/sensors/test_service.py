@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto, free_port
-from fleetfed_testing.device_site import Site, digest
+from fleetfed_testing.device_site import Site, digest, end
 from fleetfed_testing.plant import Pump
 from fleetfed_testing.pumps import model, scaled
 from fleetfed_testing.small_models import manifest_of
 from fleetfed_testing.waiting import wait_until
 
+from fleetfed.device import config as device_config
 from fleetfed.device.sensors.listen import listen_to_sensors
 from fleetfed.device.serving import updater
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
@@ -65,6 +68,31 @@ def test_results_follow_releases_and_outlast_both_brokers(
         site.broker.start()
         stop()
         wait_until(lambda: not pump.latest("d-1", "status")["online"])
+
+
+@pytest.mark.slow
+def test_results_outlast_a_corrupt_key_and_the_device_resumes_after_the_repair(site: Site, local: Embedded) -> None:
+    built = model("forecaster", PERIOD)
+    site.gateway.publish_model(*manifest_of(built.data, built.card, version=1, sha256=digest(built.data)))
+    with closing(Pump(local.port, PERIOD)) as pump:
+        process = site.process(SETTINGS.format(local.port))
+        wait_until(lambda: "forecast" in pump.latest("d-1"))
+        end(process, signal.SIGTERM)
+        wait_until(lambda: not pump.latest("d-1", "status")["online"])
+        pump.received.clear()
+        path = site.settings(SETTINGS.format(local.port))
+        key = device_config.load(path).identity / "signing.key"
+        intact = key.read_bytes()
+        key.write_bytes(intact[:5])
+        command = [sys.executable, "-m", "fleetfed.device", "run", "--config", str(path)]
+        process = subprocess.Popen(command, stderr=subprocess.PIPE)
+        try:
+            wait_until(lambda: "forecast" in pump.latest("d-1") and "signing.key" in site.status["not_ready_reason"])
+            key.write_bytes(intact)
+            wait_until(lambda: not site.status["not_ready_reason"])
+            assert all(status["online"] for status in pump.received["fleetfed/d-1/status"])
+        finally:
+            end(process, signal.SIGTERM)
 
 
 def test_check_shows_what_each_channel_receives_or_why_it_gets_nothing(local: Embedded) -> None:

@@ -9,7 +9,7 @@ from fleetfed_testing.pumps import WINDOW, model, rows, windows_of
 from fleetfed.device.training.anomaly import detect, statistics_in
 from fleetfed.device.training.calibrate import calibrate_detector
 from fleetfed.device.training.trainer import InterruptedCheckError
-from fleetfed.device.training.window_score import describe_levels
+from fleetfed.device.training.window_score import describe_levels, marginalize
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 
@@ -41,13 +41,24 @@ def test_constant_level_scores_1_at_the_limits_that_are_shown() -> None:
     assert score(entry, [90, 10]) > 5
 
 
+def test_channels_that_stop_moving_together_score_high_although_each_is_usual() -> None:
+    entry = calibrated(rows(1000) * (1 + 0.2 * np.sin(np.arange(1000) / 10))[:, None])
+    assert score(entry, [110, 11]) < 1 < score(entry, [110, 9])
+
+
+def test_marginalized_precision_is_the_inverse_of_the_other_channels_covariance() -> None:
+    covariance = np.cov(np.random.default_rng(0).normal(size=(4, 9)))
+    precision = marginalize(np.linalg.inv(covariance), np.array([False, False, True, True]))
+    assert precision == pytest.approx(np.pad(np.linalg.inv(covariance[:2, :2]), (0, 2)))
+
+
 def test_faulty_channel_is_named_although_it_spoils_the_reconstruction_of_another() -> None:
     entry = calibrated(rows(1000))
     x = np.broadcast_to([20.0, 0.5], (1, WINDOW, 2))
     assert detect(x, x + np.array([0, 60]), (), entry, entry["threshold"]).channel == [0]
 
 
-def test_level_of_a_drifting_channel_is_ignored_and_named_but_its_shape_counts() -> None:
+def test_level_that_drifts_on_the_first_day_is_ignored_and_named_but_its_rhythm_counts() -> None:
     entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
     assert ["drifts" in each for each in describe_levels(entry)] == [True, False]
     assert score(entry, [200, 10]) < 1 < score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1)))

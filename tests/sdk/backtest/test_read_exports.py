@@ -26,6 +26,7 @@ FORMS = {
     "controller": ("Datum & Uhrzeit\tflow [ °C]\tHours", "{t:%d.%m.%Y %H:%M}\t{v},5\t{n}\t"),
     "two columns": ("Date,Time,flow", "{t:%m/%d/%Y,%I:%M:%S %p},{v}.5"),
     "preamble": ("Logger 7\nSerial;12\n\nDatum;Zeit;flow", "{t:%d.%m.%y;%H:%M:%S},000;{v},5"),
+    "spaces": ("time,flow", "{t:%d %m %Y %H:%M},{v}.5"),
     "pandas": (",flow", "{t},{v}.5"),
     "quoted commas": ("when,flow", '{t:%Y/%m/%d %H:%M},"{v},5"'),
     "Home Assistant": ("entity_id,state,last_changed", "sensor.flow,{v}.5,{t:%FT%T}.000Z\nsun.sun,up,{t:%FT%T}Z"),
@@ -152,3 +153,58 @@ def test_a_fault_across_two_files_is_one_stretch(tmp_path: Path) -> None:
     paths = [write(tmp_path / f"{n}.csv", "time,flow,fault", "{s},{v},1.0", START + 1800 * n) for n in range(2)]
     (machine,) = read_exports(paths, Hints()).machines.values()
     assert machine.stretches == [(START, START + 3600, "1")]
+
+
+@pytest.mark.parametrize(
+    ("time_format", "first", "step"),
+    [
+        ("%y.%m.%d %T", "2021-04-30", 3600),
+        ("%d.%m.%y %T", "2021-04-30", 3600),
+        ("%d/%m/%y %H", "2016-07-12", 3600),
+        ("%m/%d/%Y %T", "2015-11-11", 60),
+    ],
+)
+def test_unusual_dates_are_read_without_a_question(tmp_path: Path, time_format: str, first: str, step: int) -> None:
+    times = [datetime.fromisoformat(f"{first}T00:00Z").timestamp() + step * row for row in range(30)]
+    lines = (f"{datetime.fromtimestamp(time, UTC):{time_format}},{row % 4}\n" for row, time in enumerate(times))
+    path = tmp_path / "log.csv"
+    path.write_text("time,flow\n" + "".join(lines))
+    exports = read_exports([path], Hints())
+    on_device = read_log(path, DataConfig(path=path), series_of(exports), Skipped())
+    for recording in (exports.machines["log"], on_device[""]):
+        assert recording.readings["flow"]["time"].tolist() == times
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "message"),
+    [
+        ("", "{t:%F %T},{v}.875", "Add a first line"),
+        ("time,flow", "{t:day %j at %R},{v}", "times such as 'day 073 at 11:50'"),
+        ("time,flow", "{t:%F %T},{v}\n{t:%F %T},9", "with milliseconds"),
+        ("PK\x03\x04\0", "{v}", "workbook"),
+        ("PAR1\x15\0", "{v}", "Parquet file"),
+    ],
+)
+def test_unusable_export_gets_a_message_that_names_the_remedy(tmp_path: Path, header, row, message) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read_exports([write(tmp_path / "log.csv", header, row)], Hints())
+
+
+def test_flag_with_a_long_heading_is_the_label(tmp_path: Path) -> None:
+    path = write(tmp_path / "log.csv", "time,flow,Fault Detection Ground Truth", "{s},{v},1")
+    assert [stretch.label for stretch in read_exports([path], Hints()).machines["log"].stretches] == ["1"]
+
+
+def test_short_files_that_are_months_apart_are_separate_machines(tmp_path: Path) -> None:
+    paths = [write(tmp_path / f"well-{number}.csv", start=START + 90 * DAY * number) for number in range(3)]
+    assert list(read_exports(paths, Hints()).machines) == ["well-0", "well-1", "well-2"]
+
+
+def test_switch_that_reports_changes_may_stay_silent_and_text_is_named_as_text(tmp_path: Path) -> None:
+    path = write(tmp_path / "log.csv", "entity_id,state,time", "flow,{v}.5,{s}\nmode,heating,{s}")
+    with path.open("a") as file:
+        file.writelines(f"valve,{state},{START + 60 * row}\n" for row, state in enumerate(["on", "off", "on"]))
+    exports = read_exports([path], Hints())
+    flow, valve = series_of(exports).channels
+    assert flow.max_gap < 3600 < DAY < valve.max_gap
+    assert "Left out as text: 'mode'." in exports.assumptions

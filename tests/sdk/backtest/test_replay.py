@@ -9,9 +9,9 @@ import pytest
 from fleetfed_testing.pumps import START, model, rows
 
 from fleetfed.sdk.backtest import timeline
-from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms
+from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms, list_outages
 from fleetfed.sdk.backtest.playback import STATES
-from fleetfed.sdk.backtest.replay import FLEET, Z_SCORES, Backtest, Options, replay
+from fleetfed.sdk.backtest.replay import FLEET, NO_MODEL, Backtest, Options, replay
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
 from fleetfed.shared.errors import ConfigError
@@ -69,7 +69,7 @@ def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> 
     one[500:] *= 1.5
     other[450:] *= 0.5
     after = replayed({"a": recorded(one, (350, 400), (500, 640)), "b": recorded(other)})
-    for kind in (FLEET, Z_SCORES):
+    for kind in (FLEET, NO_MODEL):
         assert before.results[kind]["a"][:250].tobytes() == after.results[kind]["a"][:250].tobytes()
     assert [row["contributors"] for row in after.run.history] == [2] * len(after.run.history)
 
@@ -92,7 +92,38 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
     machines = {"old": recorded(rows(600)), "new": recorded(rows(3700), first=FIRST + 400), "broken": broken}
     backtest = replayed(machines, renew=0, baseline=False)
     assert [STATES[each] for each in backtest.results[FLEET]["new"]["state"][[0, -1]]] == ["learning", "ok"]
-    assert backtest.warnings == ["machine broken has no valid reading of current, so it is left out"]
+    left_out, capacity = backtest.warnings
+    assert left_out == "machine broken has no valid reading of current, so it is left out"
+    assert "all 2 machines has room for 16.2 d" in capacity
+
+
+@pytest.mark.long
+def test_each_outage_is_one_event_that_names_its_channels() -> None:
+    values = eventful()
+    values[360:380] = np.nan
+    outages = list_outages(replayed({"a": recorded(values)}, baseline=False))
+    assert [(outage.since - FIRST, outage.channel) for outage in outages] == [
+        (363, "each of flow, current is missing"),
+        (543, "flow is missing"),
+        (587, "flow is stuck"),
+    ]
+
+
+@pytest.mark.long
+def test_lasting_alarm_is_marked_as_learned_and_a_later_fault_gets_its_own() -> None:
+    values = rows(640)
+    values[260:, 0] *= 0.9
+    values[550:570, 1] *= 1.1
+    alarms = list_alarms(replayed({"a": recorded(values)}, baseline=False), FLEET)
+    assert [(alarm.channel, alarm.is_learned) for alarm in alarms] == [("flow", True), ("current", False)]
+
+
+@pytest.mark.long
+def test_log_that_is_faster_than_the_period_gets_a_warning() -> None:
+    recording = recorded(rows(1200))
+    for readings in recording.readings.values():
+        readings["time"] = FIRST + np.arange(1200) / 4
+    assert "only 602 of 2,400 readings" in replayed({"a": recording}, baseline=False).warnings[0]
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import numpy as np
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.device import config
 from fleetfed.device.agent.runtime import DeviceRuntime
+from fleetfed.device.scoring_only import run_sensor_processes
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer
@@ -82,12 +84,15 @@ class Site:
     ) -> Callable[[], None]:
         """Run the device in a thread of this process; returns what stops it."""
         settings = config.load(self.settings() if text is None else self.settings(text))
+        stack = ExitStack()
+        sensors = stack.enter_context(run_sensor_processes(settings))
         runtime = DeviceRuntime(
             settings,
             self.device,
             DeviceStore(settings.state),
             trainer or make_trainer(settings),
             software="test",
+            sensors=sensors.get(""),
             **clocks,
         )
         self.runtime = runtime
@@ -95,7 +100,8 @@ class Site:
 
         def run() -> None:
             try:
-                runtime.run()
+                with stack:
+                    runtime.run()
             except BaseException as error:  # noqa: BLE001
                 failures.append(error)
 

@@ -106,16 +106,19 @@ def test_a_shorter_period_does_not_shorten_what_is_kept(store: Store) -> None:
         assert store.times() == list(range(200, 2300))
 
 
-def test_a_full_store_drops_ordinary_readings_before_a_fault(store: Store) -> None:
+def test_a_full_store_thins_old_readings_evenly_but_not_a_fault(store: Store) -> None:
     store.record(4000, 40_000)
-    assert [each for each in store.times() if each < 10_000] == list(range(1200, 2300))
+    assert set(store.times()) >= {*range(1200, 2300), *range(32_000, 40_000)}
+    assert {time // 5000 for time in store.times()} == set(range(8))
+    seconds, span = store.shortest_history()
+    assert seconds * READING.itemsize < MAX_BYTES < span * READING.itemsize
 
 
 def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_other_machines(store: Store) -> None:
     store.record(0, 3000, "quiet")
     store.label(10_000, 60_000, "worn")
     store.record(4000, 70_000)
-    assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(64_000, 70_000)}
+    assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(67_000, 70_000)}
     assert len(store.times()) * READING.itemsize < MAX_BYTES
     assert len(store.times("quiet")) == 3000
 
