@@ -103,6 +103,7 @@ class Monitor:
         self._state = _restore(machine, state, alarm_since) if state or alarm_since else _State()
         self._unsaved: dict[float, Stretch] = {}
         self._stretch: Stretch | None = None
+        self._stuck_at: dict[str, float] = {}
         self.learned_at: float | None = None
         self.failure = ""
 
@@ -150,15 +151,18 @@ class Monitor:
         stuck = self._find_stuck(window[-1], series, entry)
         # The first windows are incomplete anyway, so only a sensor that is silent now is news.
         is_missing = np.isnan(window[-1:] if is_learning else window)
-        gaps = np.asarray(is_missing.any(axis=0)).tolist()
-        broken = tuple(name for name, has_gap in zip(series.names, gaps, strict=True) if has_gap or name in stuck)
+        missing = {series.names[index] for index in np.flatnonzero(is_missing.any(axis=0))}
+        detector = entry if entry and entry.get("anomaly") and not is_learning else None
+        if detector:
+            window, stuck = self._hide_stuck_rows(time, window, series, stuck)
+            # A dead sensor's outage lasts until it is calibrated again, because it is not scored before.
+            missing |= set(detector.get("dead", ())) - set(stuck)
         fields: dict[str, Any]
-        if broken:
-            fields = {"state": ResultState.MISSING if any(gaps) else ResultState.STUCK, "channels": broken}
-            if entry and entry.get("anomaly") and not is_learning:
-                anomaly = detect_during_outage(window, np.isin(series.names, stuck), entry["anomaly"])
-                if anomaly is not None:
-                    fields |= self._judge(time, len(window), series, anomaly, entry)
+        if missing or stuck:
+            broken = tuple(name for name in series.names if name in missing or name in stuck)
+            fields = {"state": ResultState.MISSING if missing else ResultState.STUCK, "channels": broken}
+            if detector and (anomaly := detect_during_outage(window, detector["anomaly"])) is not None:
+                fields |= self._judge(time, len(window), series, anomaly, detector)
         elif model is None or is_learning:
             fields = {"state": ResultState.LEARNING}
         else:
@@ -184,6 +188,20 @@ class Monitor:
                 stuck.append(name)
         state.stuck = tuple(stuck)
         return state.stuck
+
+    def _hide_stuck_rows(
+        self, time: float, window: Array, series: Series, stuck: tuple[str, ...]
+    ) -> tuple[Array, tuple[str, ...]]:
+        """Return the window with NaN for stuck values, and their channels. The jump at a repair is then no alarm."""
+        self._stuck_at |= dict.fromkeys(stuck, time)
+        for name, stuck_at in list(self._stuck_at.items()):
+            rows_since = round((time - stuck_at) / series.period)
+            if name in series.names and 0 <= rows_since < len(window):
+                window = window.copy()
+                window[: len(window) - rows_since, series.names.index(name)] = np.nan
+            else:
+                del self._stuck_at[name]
+        return window, tuple(self._stuck_at)
 
     def _output(self, time: float, window: Array, series: Series, model: LoadedModel, found: Any) -> dict[str, Any]:
         """Return the fields of the result that come from the model."""

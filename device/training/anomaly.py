@@ -68,17 +68,16 @@ def detect(
     return Anomaly(errors.mean(axis=1), threshold, errors.argmax(axis=1))
 
 
-def detect_during_outage(window: NDArray[Any], is_stuck: NDArray[np.bool_], entry: Mapping[str, Any]) -> Anomaly | None:
+def detect_during_outage(window: NDArray[Any], entry: Mapping[str, Any]) -> Anomaly | None:
     """Score one window by the distance of its working channels, or return None without any. The model needs them all.
 
     Args:
-        window: raw readings of shape (rows, channels). A missing one is NaN.
-        is_stuck: of shape (channels,).
+        window: raw readings of shape (rows, channels). A missing or stuck one is NaN.
         entry: the machine's ``anomaly`` entry.
     """
     if "precision" not in entry:
         return None
-    is_broken = is_stuck | np.isnan(window[-window_score.SCORED_ROWS :]).any(axis=0)
+    is_broken = np.asarray(np.isnan(window[-window_score.SCORED_ROWS :]).any(axis=0))
     precision = window_score.marginalize(np.array(entry["precision"]), is_broken)
     if not precision.any():
         return None

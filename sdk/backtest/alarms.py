@@ -29,7 +29,7 @@ class Alarm:
     Attributes:
         machine: the machine's name.
         since, before: its start and its end, in Unix seconds.
-        score, channel: its highest score, and the channel that most likely caused it.
+        score, channel: its highest score, and the channel that caused most of its high scores.
         fault: the label of the first fault that it overlaps, or an empty string.
         is_open: whether it lasts until the end of the log.
         is_learned: whether it has ended by being learned as normal.
@@ -106,14 +106,14 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
         for first, end in _runs(results["alarm"]):
             since = float(results["time"][first])
             before = float(results["time"][end - 1]) + log.series.period
-            peak = results[first + np.nanargmax(results["score"][first:end])]
+            high = results[first:end][results["score"][first:end] >= 1]
             labels = (each.label for each in faults if each.since < before and since < each.before + after)
             alarm = Alarm(
                 machine=name,
                 since=since,
                 before=before,
-                score=float(peak["score"]),
-                channel=log.series.names[peak["channel"]],
+                score=float(high["score"].max()),
+                channel=log.series.names[np.bincount(high["channel"]).argmax()],
                 fault=next(labels, ""),
                 is_open=end == len(results),
                 is_learned=end < len(results) and bool(results["learned"][end]),
@@ -242,7 +242,7 @@ def _advice(figures: Figures, outages: list[Alarm]) -> list[str]:
         longest = max(outages, key=lambda outage: outage.before - outage.since)
         warnings.append(
             f"much of the replay has a broken sensor, and does not train. In the longest outage, {longest.channel}. "
-            "Leave the sensor out with --channel, or raise its `max_gap` in the description"
+            "Leave the sensor out with --channel. If it reports only changes, raise its `max_gap` in the description"
         )
     return warnings
 

@@ -230,6 +230,7 @@ def test_dead_sensor_leaves_the_other_channel_calibrated_and_is_scored_after_its
     first, *_, last = run_days(hourly, 15, [np.nan, 1.1])
     assert (first["alarm"], first["channel"], last["alarm"], last["channels"]) == (True, "current", False, ["flow"])
     assert hourly.current.latest().about["machines"]["p1"]["dead"] == ["flow"]
+    assert hourly.run(rows(2 * WINDOW))["channels"] == ["flow"]
     run_days(hourly, 2, [1, 1])
     assert hourly.run(rows(WINDOW) * FAULT)["alarm"]
 
@@ -266,6 +267,12 @@ def test_a_faulty_sensor_is_named_and_raises_no_alarm(watching: Device, current:
     result = watching.run(values[5:])
     assert (result["state"], result["channels"], result["alarm"]) == (state, ["current"], False)
     assert watching.run(rows(WINDOW))["state"] == "ok"
+
+
+def test_repair_of_a_sensor_that_was_stuck_far_off_raises_no_alarm(watching: Device) -> None:
+    result = watching.run(rows(3 * WINDOW) * [0, 1])
+    assert (result["state"], result["alarm"]) == ("stuck", False)
+    assert not any(watching.run(row[None])["alarm"] for row in rows(2 * WINDOW))
 
 
 def test_a_label_that_arrives_later_trains_a_classifier(device: Device) -> None:
