@@ -36,7 +36,7 @@ class Ssd:
     """
 
     name = "SSD"
-    epsilon = 0.01
+    epsilon = 0.007
 
     def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
         settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
