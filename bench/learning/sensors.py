@@ -60,7 +60,8 @@ DETECTORS: Final = {
     "solar-faults": Part(
         "The solar plant with 15 steps and 15 noisy sensors",
         partial(sensor_logs.solar, has_faults=True),
-        least={"faults found": 28},
+        # More weight on the model's error finds 28, but doubles the time in false alarms on the scoreboard.
+        least={"faults found": 20},
     ),
     "skab": Part(
         "SKAB. Its leaderboard's best has an F1 of 0.78 with 0.14 false alarms",

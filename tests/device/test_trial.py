@@ -189,7 +189,10 @@ def test_dry_run_fails_if_readings_are_not_stored(
 
 @pytest.mark.parametrize(
     ("line", "says"),
-    [(f"Monitor._begin_alarm = {BROKEN}", "broken on purpose"), ("Monitor._threshold = lambda *_: 1e30", "no alarm")],
+    [
+        (f"Monitor._begin_alarm = {BROKEN}", "broken on purpose"),
+        ("Monitor._follow = lambda *_, **__: None", "no alarm"),
+    ],
 )
 @pytest.mark.long
 def test_dry_run_fails_if_a_fault_raises_no_alarm(
