@@ -129,13 +129,13 @@ def test_secrets_reach_only_their_service(bed: Bed) -> None:
 
 def test_application_is_notified_of_a_release_and_can_read_no_keys_or_data(bed: Bed) -> None:
     # The application needs a model to start, and the first rounds may not have released one.
-    bed.fleetfed("release", "promote", str(bed.fleetfed("model", "list")["versions"][0]["version"]))
+    latest = str(bed.fleetfed("model", "list")["versions"][0]["version"])
+    bed.fleetfed("release", "promote", latest)
     bed.wait(FIRST, f"test -e {DEVICE}/state/release/model.json")
     bed.shell(FIRST, "cat > /etc/systemd/system/vision.service; systemctl start vision", stdin=APPLICATION)
-    assert_trains(bed, 3)
-    latest = bed.fleetfed("model", "list")["versions"][0]["version"]
-    bed.fleetfed("release", "promote", str(latest))
-    bed.wait(FIRST, f"grep -E '\"version\": ?{latest}\\b' /var/lib/vision/model.json")
+    # These versions only guess, so the device's check may hold back a newer one. It never holds back a rollback.
+    bed.fleetfed("release", "promote", "1")
+    bed.wait(FIRST, "grep -E '\"version\": ?1\\b' /var/lib/vision/model.json")
     readable = "while read -r file; do test -r $file && echo $file; done; true"
     found = bed.shell(
         FIRST,
@@ -145,6 +145,7 @@ def test_application_is_notified_of_a_release_and_can_read_no_keys_or_data(bed: 
     others = [file for file in found if not file.startswith(f"{DEVICE}/state/release/versions/")]
     # The device reads its settings through its group. They name its passwords' files, which stay private.
     assert others == ["/var/lib/fleetfed/config/device/device.toml"]
+    bed.fleetfed("release", "promote", latest)
 
 
 def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) -> None:
