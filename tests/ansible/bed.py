@@ -33,8 +33,15 @@ SYSTEMD_FLAGS: Final = (
     *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE"),
     *("--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined"),
     *("--tmpfs", "/run", "--tmpfs", "/run/lock", "--tmpfs", "/tmp"),
-    *("-v", "/sys/fs/cgroup:/sys/fs/cgroup", "-e", "container=docker"),
+    # Never mount the machine's own /sys/fs/cgroup: systemd would make it read-only for the whole machine.
+    *("--cgroupns=private", "-e", "container=docker"),
 )
+BOOT_COMMAND: Final = (
+    "sh",
+    "-ec",
+    "awk '$3 ~ /^cgroup/ {print $2}' /proc/mounts | xargs -n 1 mount -o remount,bind,rw; exec /sbin/init",
+)
+"""Starts systemd, which must write to the container's own cgroups. The engine mounts them read-only."""
 # On the machine's own file system: fuse-overlayfs, which some engines have, knows no set-group-id directories.
 VOLUMES: Final = ("-v", "/var/lib", "-v", "/opt", "-v", "/home")
 _FLAGS: Final = (*SYSTEMD_FLAGS, *VOLUMES)
@@ -122,8 +129,9 @@ class Bed(ControlNode):
         run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "ssh")
         for host in HOSTS:
+            image = f"{NAME}/{'ubuntu' if host == HUB else 'debian'}"
             run("docker", "run", "-d", "--name", f"{NAME}-{host}", "--hostname", host, "--network", NAME,
-                 "--ip", ADDRESSES[host], *_FLAGS, f"{NAME}/{'ubuntu' if host == HUB else 'debian'}")  # fmt: skip
+                 "--ip", ADDRESSES[host], *_FLAGS, image, *BOOT_COMMAND)  # fmt: skip
             self.shell(host, "cat > /root/.ssh/authorized_keys", stdin=(self.directory / "ssh.pub").read_text())
         for host in HOSTS:
             self.wait(host, "systemctl is-active ssh")
@@ -232,7 +240,7 @@ class LoneHost:
         self.down()
         run("sh", DEBIAN)
         _build_image("debian", directory / "image")
-        run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian")
+        run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian", *BOOT_COMMAND)
         # Booting empties /tmp, which pip uses.
         self.wait("systemctl is-active ssh")
         constraints = "deploy/requirements/constraints.txt"

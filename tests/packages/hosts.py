@@ -9,7 +9,7 @@ from typing import Final
 
 from fleetfed_testing.waiting import PATIENCE
 
-from tests.ansible.bed import SYSTEMD_FLAGS, run
+from tests.ansible.bed import BOOT_COMMAND, SYSTEMD_FLAGS, run
 
 NETWORK: Final = "fleetfed-test-packages"
 _PACKAGES: Final = {
@@ -45,7 +45,7 @@ class Host:
         self.down()
         names = (f"--name={self.container}", f"--hostname={self.name}", f"--network-alias={self.name}")
         attached = (f"--network={self.network}", f"--volume={packages}:/packages:ro")
-        run("docker", "run", "--detach", *names, *attached, *SYSTEMD_FLAGS, *options, image, "/sbin/init")
+        run("docker", "run", "--detach", *names, *attached, *SYSTEMD_FLAGS, *options, image, *BOOT_COMMAND)
         self.wait("systemctl is-active multi-user.target")
 
     def down(self) -> None:
