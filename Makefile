@@ -81,8 +81,9 @@ lock: $(VENV)/.dev ## Update uv.lock after changing dependencies, and export it;
 	$(BIN)/uv lock --python $(BIN)/python $(ARGS)
 	UV=$(BIN)/uv deploy/requirements/export $(ARGS)
 	$(BIN)/python -m deploy.packages.catalog
-check-lock: lock
+check-lock: lock ## Check that the lock is up to date, and that it resolves on every supported Python
 	git diff --exit-code --stat -- uv.lock deploy/requirements deploy/packages
+	UV=$(BIN)/uv deploy/requirements/check
 
 $(VENV)/.packages: $(VENV)/.demo
 	$(BIN)/python -m pip install --quiet $(LOCKED) hatchling uv
