@@ -60,8 +60,8 @@ for threads in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"):
 # The programs that tests start: each may keep what it compiled for the next, a quarter of the time that starting takes.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# A test that breaks a gradient rule must not get the file that an earlier test has built.
-os.environ["FLEETFED_CACHE"] = ""
+# Keep the tests' models out of the developer's own cache. An empty value turns the cache off, as a release requires.
+os.environ.setdefault("FLEETFED_CACHE", str(Path(__file__).parents[1] / "runs" / "model-cache"))
 
 # A shell starts background jobs with SIGINT ignored. The programs that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -106,6 +106,12 @@ def _signal_mask_restored() -> Iterator[None]:
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     yield
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@pytest.fixture
+def no_build_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that check or patch the conversion. A cache hit would skip both it and its verification."""
+    monkeypatch.setenv("FLEETFED_CACHE", "")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -4,6 +4,7 @@ Each suite is a target of the Makefile; its output is in ``runs/test-all/``. The
 a suite passes no test, so that a machine without containers cannot report success.
 
 With suites as arguments, only those run. The table keeps the earlier results of the others, each with its commit.
+The exit status covers only the suites that ran. The table's last line says PASSED only if every suite has passed.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ def main(arguments: list[str]) -> int:
     text = "\n".join(table) + "\n"
     LOGS.with_suffix(".txt").write_text(text)
     print(f"\n{text}", end="")
-    return 0 if good else 1
+    return 0 if all(result.is_good for result in results if result.suite in wanted) else 1
 
 
 if __name__ == "__main__":

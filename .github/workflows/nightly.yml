@@ -9,12 +9,28 @@ permissions:
   contents: read
 
 jobs:
-  all:
-    name: Every suite
+  suites:
+    name: ${{ matrix.suites }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 150
+    strategy:
+      fail-fast: false
+      matrix:
+        # A suite that uses another one's files shares its job.
+        suites:
+          - lint types docs test-fresh test-rest
+          - test-slow
+          - test-builder test-tflite-runtime
+          - test-arm test-executors test-wheel
+          - test-torch test-converters
+          - test-containers test-kubernetes
+          - test-ansible
+          - test-packages
+          - test-acceptance
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -23,11 +39,13 @@ jobs:
       # The suites need about 30 GB, and a runner guarantees only 14.
       - run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache/CodeQL
       # The Ansible tests and the emulated ARM systems need root.
-      - run: sudo env "PATH=$PATH" make test-all
+      - run: sudo env "PATH=$PATH" make test-all SUITES="$SUITES"
+        env:
+          SUITES: ${{ matrix.suites }}
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: test-all
+          name: test-all-${{ strategy.job-index }}
           path: runs/test-all*
 
   bench:
@@ -36,6 +54,8 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -50,6 +70,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -62,6 +84,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -74,6 +98,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"

@@ -14,7 +14,7 @@ from fleetfed.models.builder.programs import trace_model
 from fleetfed.models.builder.rules import FORWARD
 from fleetfed.shared.errors import ConfigError
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.usefixtures("no_build_cache")]
 KERNEL, BIAS = np.array([[1, 2], [3, 4]], np.float32), np.array([5, 6], np.float32)
 
 

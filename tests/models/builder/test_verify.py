@@ -7,7 +7,7 @@ from fleetfed_testing.keras_models import small
 
 from fleetfed.shared.errors import ConfigError
 
-pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("no_build_cache")]
 
 
 @pytest.mark.parametrize("wrong", ["relu", "gradient", "optimizer", "metric"])
