@@ -153,7 +153,7 @@ def allow_model(
 ) -> int:
     """Allow a new architecture or externally trained weights.
 
-    FILE is an ordinary .tflite file, or one with its .card in the same directory. A model file is code that runs on
+    FILE is a .tflite, .keras or .toml file, or the name of a built-in model. A model file is code that runs on
     every device, so allow only files that you trust.
 
     The command signs the change with the available keys and lists any keys that still need to sign.

@@ -197,9 +197,9 @@ def build(
 
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
-    from fleetfed.models import tflite_source, zoo
+    from fleetfed.models import tflite_source
     from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, scaled_on_device, scaling_advice
-    from fleetfed.models.sensors import description
+    from fleetfed.models.loader import SourceKind, load_model, source_kind
 
     def tell(line: str) -> None:
         if not as_json:
@@ -211,24 +211,21 @@ def build(
     is_on_device = given.get("standardize") == Path(ON_DEVICE)
     if is_on_device:
         del given["standardize"]
-    if source in zoo.NAMES:
-        if given or data:
-            raise click.UsageError(f"{source} is a built-in model and accepts only --out, --seed and --json")
-        built = zoo.load(source, seed)
-    elif description.is_description(source):
-        built = _build_description(source, given, seed)
-        if tflite_source.is_ordinary(out / f"{built.card.name}.tflite"):
-            raise ConfigError(f"the result would overwrite {out / built.card.name}.tflite. Choose a different --out")
-    elif source.endswith(_WEIGHTS):
+    if source.endswith(_WEIGHTS):
         built = _build_weights(Path(source), given | ({"data": data} if data else {}))
         _protect_original(Path(source), out, built)
-    elif tflite_source.is_tflite(source):
-        built = tflite_source.build(Path(source), y=_read_targets(data, targets), **given)
-        _protect_original(Path(source), out, built)
+    elif (kind := source_kind(source)) is not SourceKind.KERAS:
+        if data and kind is SourceKind.BUILT_IN:
+            raise click.UsageError(f"{source} is a built-in model, which takes no --data. Omit it")
+        built = load_model(source, seed=seed, targets=lambda: _read_targets(data, targets), **given)
+        if tflite_source.is_tflite(source):
+            _protect_original(Path(source), out, built)
+        elif kind is SourceKind.DESCRIPTION and tflite_source.is_ordinary(out / f"{built.card.name}.tflite"):
+            raise ConfigError(f"the result would overwrite {out / built.card.name}.tflite. Choose a different --out")
         for note in built.notes:
             tell(f"Note: {note}")
     else:
-        _require_keras(source, given, purpose="building a model")
+        _require_keras(given, purpose="building a model")
         from fleetfed.models import builder
 
         tell(f"Building {source}; TensorFlow takes a while to start …")
@@ -271,14 +268,6 @@ def _show_built(built: BuiltModel, model_file: Path, as_json: bool) -> None:
             )
 
 
-def _build_description(source: str, given: dict[str, Any], seed: int = 0) -> BuiltModel:
-    from fleetfed.models.sensors import description
-
-    if given:
-        raise click.UsageError(f"{source} describes the whole model, and accepts only --out, --seed and --json")
-    return description.build(Path(source), seed)
-
-
 def _build_weights(file: Path, given: dict[str, Any]) -> BuiltModel:
     from fleetfed.models.assembly.built import BuiltModel
     from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
@@ -302,11 +291,9 @@ def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
         raise ConfigError(f"the result would overwrite {source}. Choose a different --out or --name")
 
 
-def _require_keras(source: str, given: dict[str, Any], *, purpose: str) -> None:
-    from fleetfed.models.formats import reject_other_formats
+def _require_keras(given: dict[str, Any], *, purpose: str) -> None:
     from fleetfed.models.tflite_source import IMPORT_OPTIONS
 
-    reject_other_formats(source)
     if given.keys() & IMPORT_OPTIONS:
         raise click.UsageError(
             "--examples, --rehearse, --last-layers, --train-class, --threshold, --classes, --add-classes and "
@@ -365,16 +352,15 @@ def check(
 
 def _diagnose(source: str, given: dict[str, Any], y: object, *, has_data: bool) -> tuple[Findings, BuiltModel | None]:
     """Return the findings on a model, and the model if it had to be built."""
-    from fleetfed.models import builder, tflite_source
-    from fleetfed.models.sensors import description
+    from fleetfed.models import builder
+    from fleetfed.models.loader import SourceKind, load_model, source_kind
 
+    if source.endswith(_WEIGHTS):
+        raise ConfigError(f"{source} has only weights, so there is nothing to check. Run `fleetfed model build`")
     try:
-        if description.is_description(source):
-            built = _build_description(source, given)
-        elif tflite_source.is_tflite(source):
-            built = tflite_source.build(Path(source), y=y, **given)
-        else:
+        if source_kind(source) is SourceKind.KERAS:
             return _diagnose_keras(source, given, y, has_data=has_data)
+        built = load_model(source, targets=lambda: y, **given)
     except builder.CannotBuildError as error:
         return builder.Findings(problems=error.problems), None
     return builder.findings_of(built), built
@@ -386,7 +372,7 @@ def _diagnose_keras(
     from fleetfed.models import builder
     from fleetfed.models.assembly.built import describe_input
 
-    _require_keras(source, given, purpose="checking a model")
+    _require_keras(given, purpose="checking a model")
     hints = {name: value for name, value in given.items() if name not in ("input_range", "class_names")}
     found = builder.diagnose(source, y=y, **hints)
     if found.problems:
@@ -423,7 +409,7 @@ def _preview(found: Findings, built: BuiltModel | None, data: Path | None) -> Pr
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
     """Upload a model file, and publish it as the next version to train.
 
-    An ordinary .tflite file, which has no card, is imported first.
+    FILE may also be an ordinary .tflite file, a .keras or .toml file, or a built-in model. These are built first.
 
     Applications keep their release, unless this is the first trained model. See `fleetfed release promote`.
     """

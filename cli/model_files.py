@@ -1,4 +1,4 @@
-"""Let commands that expect a model with a card take an ordinary .tflite file or a description of channels too."""
+"""The options that describe a model, and the model files of commands that sign or publish one."""
 
 from __future__ import annotations
 
@@ -7,11 +7,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from fleetfed.cli.options import combined
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system.console import printable
+
+if TYPE_CHECKING:
+    from fleetfed.models.assembly.built import BuiltModel
 
 _Source = TypeVar("_Source", bound=str | Path | None)
 
@@ -73,42 +78,45 @@ def describing_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def reject_if_built(source: str, loss: str | None, objective: str | None) -> None:
     """Raise `click.UsageError` if `source_options` are given for a model in which they are already fixed."""
-    from fleetfed.models import keras_source, tflite_source
+    from fleetfed.models.loader import SourceKind, source_kind
 
-    if (loss or objective) and not (keras_source.is_keras_model(source) or tflite_source.is_ordinary(source)):
+    if (loss or objective) and source_kind(source) not in (SourceKind.KERAS, SourceKind.ORDINARY_TFLITE):
         raise click.UsageError(
             f"--loss and --objective apply only to a Keras model or an ordinary .tflite file, but {source} is neither. "
             "Omit them."
         )
 
 
-@contextmanager
-def imported(source: _Source, targets: Callable[[], Any] = lambda: None, **options: Any) -> Iterator[_Source | Path]:
-    """Build an ordinary .tflite or a description, and yield the path of the result. Yield any other source as it is.
+def say(line: str) -> None:
+    """Print a line about a model or its data to standard error."""
+    click.echo(printable(line), err=True)
 
-    Args:
-        source: a model as the user has named it.
-        targets: returns the targets of some examples, which show the objective, or None.
-        options: options of an import.
+
+def load_for_fleet(source: str | Path, targets: Callable[[], Any] = lambda: None) -> BuiltModel:
+    """Load a model with the same initial weights in every command that signs or publishes it."""
+    from fleetfed.models.loader import SourceKind, load_and_report, source_kind
+
+    # A description gets the weights of `fleetfed model build`, and a built-in model those of `Fleet.publish`.
+    seed = 0 if source_kind(source) is SourceKind.DESCRIPTION else 1
+    return load_and_report(source, say, seed=seed, targets=targets)
+
+
+@contextmanager
+def imported(source: _Source) -> Iterator[_Source | Path]:
+    """Yield the path of a model file with a card, which is built if necessary. None stays None.
 
     Raises:
-        ConfigError: the file cannot be trained, or needs a converter.
+        ConfigError: The model cannot be built, or is a function.
     """
-    from fleetfed.models import tflite_source
-    from fleetfed.models.formats import reject_other_formats
-    from fleetfed.models.sensors import description
+    from fleetfed.models.loader import SourceKind, source_kind
 
-    if source is not None:
-        reject_other_formats(str(source))
-    if source is not None and description.is_description(source):
-        built = description.build(Path(source))
-    elif source is not None and tflite_source.is_ordinary(source):
-        click.echo(f"{source} has no card, so it is imported. For options, run `fleetfed model build` first.", err=True)
-        built = tflite_source.build(Path(source), y=targets(), **options)
-    else:
+    if source is None or source_kind(source) is SourceKind.FILE_WITH_CARD:
         yield source
         return
-    for note in built.notes:
-        click.echo(f"Note: {note}", err=True)
+    if ":" in Path(source).name and not Path(source).is_file():
+        raise ConfigError(
+            f"{source} is a function, which may return other weights each time, but the policy must allow exactly the "
+            f"file that is published. Run `fleetfed model build {source}`, and pass the resulting .tflite file"
+        )
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
-        yield built.save(Path(directory))
+        yield load_for_fleet(source).save(Path(directory))

@@ -38,11 +38,6 @@ _DIRECTORY: Final = Path("fleet")
 )
 @compare_option
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
-@click.option(
-    "--host",
-    default="",
-    help="Hostname or address of this machine, if devices on other machines will join. Needs Mosquitto.",
-)
 @local_fleet.fleet_options(gateways=1)
 def quickstart(
     model: str,
@@ -61,7 +56,7 @@ def quickstart(
     DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
     If the directory contains validation.npz, that file is the validation set. Otherwise, a fifth of the data is
-    held out. A Keras model that does not scale its input is made to standardize it if the values are far from 1.
+    held out. An untrained Keras model that does not scale its input is made to standardize values far from 1.
     The same applies to the targets of a regression.
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
@@ -79,7 +74,6 @@ def quickstart(
         )
     if not (options["pooling"] or is_per_device(Path(data))):
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
-    options["broker"] = "mosquitto" if options["host"] else "embedded"
     reject_if_built(model, loss, objective)
     build = {"loss": loss, "objective": objective, "class_names": class_names}
     again = f"{command_name()} quickstart --keep{'' if directory == _DIRECTORY else f' --dir {directory}'}"

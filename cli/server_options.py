@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from fleetfed.cli.model_files import imported
+from fleetfed.cli.model_files import load_for_fleet
 from fleetfed.cli.options import F, combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
@@ -81,16 +81,15 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     """
     from fleetfed.models.assembly.built import scaling_advice
     from fleetfed.sdk.data.sources import DataSource
-    from fleetfed.sdk.models import as_run, targets_of
+    from fleetfed.sdk.models import targets_of
     from fleetfed.shared.data.config import DataConfig
 
     data = None if validation is None else DataSource(DataConfig(path=validation))
-    with imported(model, lambda: targets_of(data)) as source:
-        run = as_run(source, data=data)
-    advice = scaling_advice(run.card)
+    built = load_for_fleet(model, lambda: targets_of(data))
+    advice = scaling_advice(built.card)
     if advice:
         click.echo(f"Note: {advice}", err=True)
-    files = {f"model{run.card.suffix}": run.model, "model.card": run.card.encode()}
+    files = {f"model{built.card.suffix}": built.data, "model.card": built.card.encode()}
     if validation is not None:
         suffixes = [each.lower() for each in validation.suffixes if each.lower() in DATA_SUFFIXES]
         files[f"validation{''.join(suffixes)}"] = validation.read_bytes()

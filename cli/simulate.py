@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,10 +9,9 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.data_options import compare_option, partition_options, reading_options, reject_partitioning
-from fleetfed.cli.model_files import describing_options, imported, low_score_option, reject_if_built, source_options
+from fleetfed.cli.model_files import describing_options, low_score_option, reject_if_built, say, source_options
 from fleetfed.cli.training_options import training_options
 from fleetfed.shared.system import extras, plugins
-from fleetfed.shared.system.console import printable
 
 if TYPE_CHECKING:
     from fleetfed.sdk.run import Run
@@ -75,36 +73,37 @@ def simulate(
     MODEL is the name of a built-in model, a .keras file, a .tflite file, or a .toml file that describes channels. DATA
     is `digits`, a file, or a directory with one file, log or subdirectory per device. Part of the data is used as the
     validation set, except for logs and anomaly detectors. Choose the server optimizer with --set server=NAME.
+
+    An untrained Keras model is made to standardize values that are far from 1. The file from --out includes that.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.models import tflite_source
-    from fleetfed.models.assembly.built import describe_model
-    from fleetfed.sdk import models
+    from fleetfed.models.loader import SourceKind, source_kind
     from fleetfed.sdk.data import datasets
-    from fleetfed.sdk.data.sources import DataSource
+    from fleetfed.sdk.prepare import prepare_files
+    from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation import simulate as simulation
 
     plugins.search_in(Path())
-    datasets.require(data)
     reject_partitioning(data)
     if out is not None and out.exists() and tflite_source.is_ordinary(model) and out.samefile(model):
         raise click.UsageError(f"--out would overwrite {model}, the file that is imported. Choose another name")
-    first = DataSource(datasets.first_source(data, reading))
-    hints: dict[str, Any] = {name: value for name, value in (("loss", loss), ("objective", objective)) if value}
     reject_if_built(model, loss, objective)
-    with imported(model, lambda: models.targets_of(first), **hints, **described) as source:
-        start = models.as_run(source, seed=seed, data=first, **hints)
-    if out is not None and out.suffix != start.card.suffix:
-        raise click.UsageError(f"--out must end in {start.card.suffix}")
-    card = describe_model(start.card, **described)
-    start = replace(start, card=datasets.name_columns(start.model, card, data, reading))
     partitioning = datasets.PartitionConfig(
         devices=devices, scheme=partition, alpha=alpha, per_device=per_device, seed=seed
     )
-    examples = datasets.load(data, partitioning, start.card, reading)
+    hints = {"loss": loss, "objective": objective, **described}
+    built, examples = prepare_files(
+        model, data, partitioning, reading, say, may_standardize=not settings.get("replay"), **hints
+    )
+    start = Run(model=built.data, card=built.card)
+    if out is not None and out.suffix != start.card.suffix:
+        raise click.UsageError(f"--out must end in {start.card.suffix}")
+    if source_kind(model) is SourceKind.KERAS and (start.card.inputs[0].std or start.card.output.std):
+        say(f"Note: {model} itself lacks these statistics. Pass the file from --out to `fleetfed init --model`")
     for note in examples.notes:
-        click.echo(f"Warning: {printable(note)}", err=True)
+        say(f"Warning: {note}")
     validation, *parts = (each.arrays for each in (examples.validation, *examples.devices))
     arguments: dict[str, Any] = {
         "rounds": rounds,

@@ -40,8 +40,8 @@ def list_(config: Path, timeout: float, as_json: bool) -> None:
 @click.argument("name")
 @click.option(
     "--model",
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="First model of the task: an ordinary .tflite file, or one with its .card in the same directory.",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="First model of the task: a file or a built-in model, as for `fleetfed model publish`.",
 )
 @control_options
 @output.json_option

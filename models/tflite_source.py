@@ -78,7 +78,7 @@ def build(path: Path, **options: Any) -> BuiltModel:
             "and the file takes the same values as in your application"
         )
     data = read(path)
-    card = _read_card(path)
+    card = read_card(path)
     if card is not None:
         card.check_file(data)
     is_trainable = card is not None and card.signatures != INFERENCE
@@ -115,7 +115,8 @@ def read(path: Path) -> bytes:
         raise ConfigError(f"{path}: {error.strerror}") from error
 
 
-def _read_card(path: Path) -> ModelCard | None:
+def read_card(path: Path) -> ModelCard | None:
+    """Return the card next to a model file, if there is one. Raise `ConfigError` if it is corrupt."""
     card = path.with_suffix(".card")
     try:
         return ModelCard.decode(read(card)) if card.exists() else None

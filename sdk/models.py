@@ -7,12 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
-from fleetfed.models import keras_source, tflite_source, zoo
+from fleetfed.models import tflite_source
 from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, BuiltModel, InputRange, scaled_on_device
-from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.labels import given_names
-from fleetfed.models.sensors import description
+from fleetfed.models.loader import SourceKind, load_model, source_kind
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
@@ -107,10 +105,12 @@ def build(
     options["clip"] = options.pop("gradient_clipping")
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
-    if isinstance(model, str | Path):
-        reject_other_formats(str(model))
-    if isinstance(model, str | Path) and tflite_source.is_tflite(model):
-        return _import(Path(model), **options | {"outputs": _texts(outputs), "train_classes": _texts(train_classes)})
+    if isinstance(model, str | Path) and source_kind(model) is not SourceKind.KERAS:
+        options |= {"outputs": _texts(outputs), "train_classes": _texts(train_classes)}
+        if frozen == "float32":
+            del options["frozen"]
+        del options["y"]
+        return _load(model, targets=lambda: y, **options)
     for key in tflite_source.IMPORT_OPTIONS:
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
@@ -132,10 +132,12 @@ def _texts(given: Sequence[str | int] | int) -> list[str]:
     return [str(given)] if isinstance(given, str | int) else list(map(str, given))
 
 
-def _import(path: Path, **options: Any) -> Run:
-    built = tflite_source.build(path, **options)
-    if built.notes:
-        warnings.warn("\n- ".join((f"{path.name} was imported:", *built.notes)), stacklevel=4)
+def _load(source: str | Path, **arguments: Any) -> Run:
+    built = load_model(source, **arguments)
+    if not tflite_source.is_tflite(source):
+        _warn(built.notes)
+    elif built.notes:
+        warnings.warn("\n- ".join((f"{Path(source).name} was imported:", *built.notes)), stacklevel=4)
     return Run(model=built.data, card=built.card)
 
 
@@ -144,14 +146,13 @@ def _warn(notes: Sequence[str]) -> None:
         warnings.warn(f"devices differ from Keras: {note}", stacklevel=3)
 
 
-def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None, **hints: Any) -> Run:
+def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
     """Return a run with this model.
 
     Args:
         model: A Keras model or file, the name of a built-in model, a .tflite file, a file with a card, or a `Run`.
         seed: The random seed for a built-in model's initial weights.
         data: Examples whose targets the model is built for.
-        hints: The ``loss`` and ``objective`` of a Keras file, as for `build`.
 
     Raises:
         ConfigError: there is no such model, or it cannot be built.
@@ -159,25 +160,7 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None, **hints
     if isinstance(model, Run):
         return model
     if isinstance(model, str | Path):
-        source = str(model)
-        path = Path(model)
-        reject_other_formats(source)
-        if description.is_description(path):
-            described = description.build(path, seed)
-            _warn(described.notes)
-            return Run(model=described.data, card=described.card)
-        if tflite_source.is_ordinary(path):
-            return _import(path, y=targets_of(data))
-        if path.suffix in (".tflite", ".safetensors"):
-            read = read_model(path, path.with_suffix(".card"))
-            return Run(model=read.file, card=read.card)
-        ready = (
-            keras_source.build(source, *keras_source.flags(**hints), y=targets_of(data))
-            if keras_source.is_keras_model(source)
-            else zoo.load(source, seed)
-        )
-        _warn(ready.notes)
-        return Run(model=ready.data, card=ready.card)
+        return _load(model, seed=seed, targets=lambda: targets_of(data))
     if not (hasattr(model, "layers") or is_module(model)):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")
     return build(model, y=targets_of(data))

@@ -26,7 +26,7 @@ from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.cohort import cohort_for, cohort_warning
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.data.sources import Data, DataSource, FleetData, by_device
-from fleetfed.sdk.models import as_run
+from fleetfed.sdk.prepare import prepare_run
 from fleetfed.sdk.preview import preview
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.scaffold import check_scaffold
@@ -40,9 +40,7 @@ from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
 from fleetfed.shared.config import build, merge
 from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.data.rehearsal import agreement_warnings
-from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
@@ -93,7 +91,8 @@ def simulate(
 
     Args:
         model: A Keras model or file, a PyTorch module, the name of a built-in model, the path of a .tflite or
-            .safetensors file with its card, or a `Run` to continue.
+            .safetensors file with its card, or a `Run` to continue. An untrained Keras model is made to standardize
+            data that is far from 1, except with ``replay`` or ``trainer``. To prevent that, pass ``build(model)``.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path, a ``[data]`` table, or a PyTorch ``Dataset`` or ``DataLoader``.
             For a model from `from_flower`, each entry is a ``ClientApp``, a ``NumPyClient`` or a `FlowerTrainer`.
@@ -189,10 +188,8 @@ def simulate(
     sources = [device.data for device in devices]
     if pytorch.is_module(model):
         model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(named[devices[0].id]))
-    start = as_run(model, seed=seed, data=sources[0])
-    # All tables are read in the order of the first one.
-    card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
-    start = replace(start, card=name_classes(start.model, card, (source.config.path for source in sources)))
+    may_standardize = not replay and trainer is None and all(map(_is_at_hand, sources))
+    start = prepare_run(model, sources, seed=seed, may_standardize=may_standardize, progress=progress)
     _check_possible(configured.rounds, combines=combine is not None)
     _check_earlier_privacy(configured.rounds, start, turns_off=turns_off)
     if scaffold:

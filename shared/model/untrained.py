@@ -46,6 +46,21 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
     return False
 
 
+def has_trained_layers(file: bytes, card: ModelCard) -> bool:
+    """Return whether any part of a Keras model is trained, such as a pretrained base under a new head.
+
+    Frozen weights are not in the table, so a frozen base is noticed only if devices cache its outputs.
+    """
+    if card.features or not is_untrained(file, card):
+        return True
+    weights = read_weights(file, card.table)
+    for slot, part in zip(card.tensors, card.table.splits(), strict=True):
+        # An LSTM's bias starts with both zeros and ones.
+        if slot.name.endswith(("bias", "beta")) and np.ptp(weights[part]) and not np.isin(weights[part], (0, 1)).all():
+            return True
+    return False
+
+
 def _has_constant_biases(tensors: dict[str, NDArray[np.float32]], output_widths: set[int]) -> bool:
     """Return whether all biases are constant, or one that is as wide as an output.
 

@@ -10,7 +10,7 @@ from fleetfed_testing.documents import ROOT, Reader, steps
 from fleetfed_testing.local_fleet import running
 
 import fleetfed
-from fleetfed.cli import exits
+from fleetfed.cli import exits, model_files
 from fleetfed.cli.app import run
 from fleetfed.cli.server_options import read_inputs
 from fleetfed.models.export.graph import encode
@@ -144,3 +144,28 @@ def test_tutorial_improves_the_deployed_file(tmp_path: Path) -> None:
     before, after = (int(each) / 397 for each in re.findall(r"(\d+) of 397 correct", printed))
     assert before < 0.55
     assert after > 0.78
+
+
+def test_built_in_model_is_the_same_file_for_init_and_for_commands_that_publish_it() -> None:
+    with model_files.imported(Path("digits")) as path:
+        assert path.read_bytes() == read_inputs("digits", None)["model.tflite"] == fleetfed.build("digits").model
+
+
+@pytest.mark.parametrize("command", ["model publish", "keys init --fleet lab --model", "task add second --model"])
+def test_function_is_rejected_where_the_policy_must_allow_the_same_file(command: str, capsys) -> None:
+    assert run([*command.split(), "net.py:net"]) == 2
+    assert "Run `fleetfed model build net.py:net`" in capsys.readouterr().err
+    assert not Path("keys").exists()
+
+
+@pytest.mark.parametrize(
+    "command", ["model build {}", "model check {}", "model publish {}", "simulate {} digits", "quickstart {} digits"]
+)
+def test_unknown_model_name_gets_the_same_error_from_every_command(command: str, capsys) -> None:
+    assert run(command.format("digit").split()) == 2
+    assert "digit is not a model. Pass a .tflite or .keras file" in capsys.readouterr().err
+
+
+def test_built_in_model_is_checked_but_takes_no_options(capsys) -> None:
+    assert call(capsys, "model", "check", "digits")[1]["problems"] == []
+    assert "takes no options. Omit batch" in call(capsys, "model", "build", "digits", "--batch", 3)[1]["detail"]

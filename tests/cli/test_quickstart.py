@@ -174,10 +174,3 @@ def test_mismatched_data_is_rejected_before_anything_is_written(directory, capsy
     assert run(["quickstart", "wrist", "recordings"]) == 2
     assert "the model expects (128, 3)" in capsys.readouterr().err
     assert not (directory / "fleet").exists()
-
-
-def test_a_host_without_mosquitto_fails_before_any_file_is_written(directory, monkeypatch, capsys):
-    monkeypatch.setattr("fleetfed.broker.mosquitto.find_mosquitto", lambda: None)
-    assert run(["quickstart", "digits", "recordings", "--host", "192.0.2.1"]) == 2
-    assert "install the `mosquitto` package" in capsys.readouterr().err
-    assert not (directory / "fleet").exists()

@@ -45,7 +45,7 @@ CIRCUMSTANCES = re.compile(
             "needs [Tt]ensor[Ff]low",
             r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml"
             r"|/gateway/identity|fleet\.tar|model\.tflite|camera\.tflite|acme\.pem|viewer\.toml|fashion-mnist)"
-            r"\W+(No such file|is not there|does not exist)",
+            r"\W+([Nn]o such file|is not there|does not exist)",
             "3b6a…|neither a file nor an invitation",
             r"host='localhost', port=5000",
             "access the right TPM|tpm2-tools",

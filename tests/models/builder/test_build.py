@@ -114,17 +114,6 @@ def test_invalid_build_arguments_raise_descriptive_errors():
             build(small(), **options)
 
 
-@tensorflow
-@quiet
-def test_the_module_builds_from_the_command_line(tmp_path, capsys):
-    from fleetfed.models.builder.__main__ import main
-
-    assert main([SOURCE, str(tmp_path), "--batch", "4", "--name", "tiny"]) == 0
-    assert capsys.readouterr().out.split() == [str(tmp_path / "tiny.tflite"), str(tmp_path / "tiny.card")]
-    assert main(["nonsense", str(tmp_path)]) == 2
-    assert "error: model source" in capsys.readouterr().err
-
-
 def test_build_without_tensorflow_reports_the_install_command(monkeypatch):
     from fleetfed.models.builder import build_from_source
 

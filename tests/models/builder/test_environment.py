@@ -43,6 +43,6 @@ def test_untested_version_is_named_in_the_error(monkeypatch, library, version):
 
 def test_other_backend_is_named_in_the_error(monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "jax")
-    command = [sys.executable, "-m", "fleetfed.models.builder", "net.keras", "out"]
+    command = [sys.executable, "-m", "fleetfed.cli", "model", "build", "net.keras"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "but the backend is jax. Set KERAS_BACKEND=tensorflow" in done.stderr

@@ -1,17 +1,18 @@
-"""Decide whether a local fleet's model needs standardized inputs or targets, and build it with them."""
+"""Decide whether a model needs standardized inputs or targets, and build it with them."""
 
 from __future__ import annotations
 
 import json
 import logging
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
 import numpy as np
 
 from fleetfed.models import keras_source
+from fleetfed.models.assembly.built import scaled_on_device
 from fleetfed.models.builder import BuiltModel
 from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.run import Run
@@ -22,7 +23,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
-from fleetfed.shared.model.untrained import is_untrained
+from fleetfed.shared.model.untrained import has_trained_layers, is_untrained
 from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
@@ -32,16 +33,37 @@ _LARGE: Final = 5.0
 """Between these two, the largest root mean square of a feature needs no standardization."""
 
 
+def apply(
+    model: BuiltModel,
+    devices: Sequence[Examples],
+    rebuild: Callable[[Statistics], BuiltModel],
+    warn: Callable[[str], object],
+) -> BuiltModel | None:
+    """Return the standardized form of a Keras model, or None if it needs none. ``warn`` gets the reason if it fails."""
+    if model.card.scales_on_device:
+        return None
+    moments = needed(model.card, devices, model.data)
+    if moments is None:
+        return None
+    try:
+        if model.card.is_detector and not devices[0].y.size:
+            return scaled_on_device(model)
+        return rebuild(moments)
+    except ConfigError as error:
+        warn(str(error))
+        return None
+
+
 def needed(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
     """Return the devices' federated statistics if the model needs standardization, else None.
 
     The moments of the input or the targets are empty if these need none. If the model's ``file`` has already learned
-    the raw targets, it keeps them. A trained autoencoder keeps its raw inputs.
+    the raw targets, it keeps them. A model with trained layers keeps its raw inputs.
     """
     if file and card.is_detector and not is_untrained(file, card):
         return None
     nothing = np.empty(0)
-    inputs = _of_inputs(card, devices)
+    inputs = None if file and has_trained_layers(file, card) else _of_inputs(card, devices)
     targets = _of_targets(card, devices)
     if targets is None:
         return inputs

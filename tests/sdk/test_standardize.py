@@ -11,9 +11,9 @@ from fleetfed_testing.deployed import imported, perceptron
 from fleetfed.models import zoo
 from fleetfed.models.assembly.built import BuiltModel, with_default_scaling
 from fleetfed.sdk.data.datasets import Examples
-from fleetfed.sdk.local.standardize import needed
+from fleetfed.sdk.standardize import needed
 from fleetfed.shared.model.card import Scaling
-from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.model.table import read_weights, write_weights
 from tests.integration.test_tasks import model
 
 
@@ -55,3 +55,17 @@ def test_autoencoder_keeps_raw_values_only_if_it_is_trained(is_trained):
     devices = [Examples(np.full((8, 6), 230, np.float32), np.empty((8, 0)))] * 2
     assert (needed(card, devices, bytes(file)) is None) == is_trained
     assert with_default_scaling(BuiltModel(data=bytes(file), card=card)).card.scales_on_device != is_trained
+
+
+@pytest.mark.parametrize("trained_layers", [(), (0,), (0, -1)], ids=["none", "base", "all"])
+def test_classifier_keeps_raw_inputs_if_any_layer_is_trained(trained_layers):
+    built = zoo.load("digits", 1)
+    card = replace(built.card, inputs=(replace(built.card.inputs[0], scaling=Scaling.NONE),))
+    file = bytearray(built.data)
+    weights = read_weights(file, card.table).copy()
+    biases = [part for slot, part in zip(card.tensors, card.table.splits(), strict=True) if slot.name.endswith("bias")]
+    for layer in trained_layers:
+        weights[biases[layer]] = np.random.default_rng(0).normal(size=weights[biases[layer]].size)
+    write_weights(file, card.table, weights)
+    devices = [Examples(np.full((4, 8, 8, 1), 230, np.float32), np.zeros(4))] * 2
+    assert (needed(card, devices, bytes(file)) is None) == bool(trained_layers)

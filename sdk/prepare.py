@@ -1,0 +1,121 @@
+"""Fit a model to the devices' data before a simulation or a local fleet trains it."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fleetfed.models import builder, keras_source
+from fleetfed.models.assembly.built import BuiltModel, InputRange, describe_model
+from fleetfed.models.loader import SourceKind, load_and_report, source_kind
+from fleetfed.sdk import standardize
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.models import as_run, targets_of
+from fleetfed.sdk.run import Run
+from fleetfed.shared.aggregate.baseline import has_baseline
+from fleetfed.shared.aggregate.statistics import Statistics
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.sources import name_classes
+from fleetfed.shared.model.card import ModelCard
+
+
+def prepare_files(
+    source: str,
+    data: str,
+    partitioning: datasets.PartitionConfig,
+    reading: DataConfig | None,
+    say: Callable[[str], object],
+    *,
+    may_standardize: bool = True,
+    input_range: InputRange | None = None,
+    class_names: Sequence[str] = (),
+    **hints: Any,
+) -> tuple[BuiltModel, datasets.Partition]:
+    """Return the model and the devices' examples for a command's MODEL and DATA.
+
+    ``hints`` are ``loss`` and ``objective``. ``say`` gets the lines for the user.
+
+    Raises:
+        ConfigError: The model cannot be loaded, or the data does not fit it.
+    """
+
+    def read_data(model: BuiltModel) -> tuple[BuiltModel, datasets.Partition]:
+        card = describe_model(model.card, input_range, class_names)
+        card = datasets.name_columns(model.data, card, data, reading)
+        return replace(model, card=card), datasets.load(data, partitioning, card, reading)
+
+    def targets() -> Any:
+        return targets_of(DataSource(datasets.first_source(data, reading)))
+
+    def rebuild(statistics: Statistics) -> BuiltModel:
+        return standardize.build(source, keras_source.flags(**hints), statistics, targets())
+
+    datasets.require(data)
+    kind = source_kind(source)
+    if kind not in (SourceKind.BUILT_IN, SourceKind.FILE_WITH_CARD):
+        hints["class_names"] = class_names
+    if kind is SourceKind.ORDINARY_TFLITE:
+        hints["input_range"] = input_range
+    model, partition = read_data(load_and_report(source, say, seed=partitioning.seed, targets=targets, **hints))
+    if kind is not SourceKind.KERAS or not may_standardize:
+        return model, partition
+    standardized = standardize.apply(model, partition.devices, rebuild, lambda problem: say(f"Warning: {problem}"))
+    if standardized is not None:
+        model, partition = read_data(standardized)
+    if standardized is not None or model.card.scales_on_device:
+        say(standardize.describe(model.card))
+    return model, partition
+
+
+def prepare_run(model: Any, sources: Sequence[DataSource], *, seed: int, may_standardize: bool, progress: bool) -> Run:
+    """Return the initial run for the arguments of Python's `simulate`.
+
+    Raises:
+        ConfigError: The model cannot be loaded, or the data does not fit it.
+    """
+
+    def with_names(run: Run) -> Run:
+        # All tables are read in the order of the first one.
+        card = dataset.name_columns(run.card, sources[0].config, arrays=sources[0].arrays)
+        return replace(run, card=name_classes(run.model, card, (source.config.path for source in sources)))
+
+    def rebuild(statistics: Statistics) -> BuiltModel:
+        if is_name:
+            return standardize.build(str(model), (), statistics, targets_of(sources[0]))
+        return builder.build(model, y=targets_of(sources[0]), standardize=statistics)
+
+    start = with_names(as_run(model, seed=seed, data=sources[0]))
+    is_name = isinstance(model, str | Path)
+    is_keras = source_kind(model) is SourceKind.KERAS if is_name else not isinstance(model, Run)
+    if not (is_keras and may_standardize):
+        return start
+    built = BuiltModel(data=start.model, card=start.card)
+    warn = partial(warnings.warn, stacklevel=4)
+    standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn)
+    if standardized is None:
+        return start
+    if progress:
+        print(f"{standardize.describe(standardized.card)}. To deploy it, use the file from `run.save`", flush=True)
+    return with_names(Run(model=standardized.data, card=standardized.card))
+
+
+def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datasets.Examples]:
+    """Return each device's examples, with its ``data.scale`` applied."""
+    devices = []
+    for source in sources:
+        data = dataset.load(source.config, card, arrays=source.arrays)
+        is_bytes = data.x.dtype == np.uint8
+        needs_scaling = not is_bytes and data.scales != (1.0,)
+        devices.append(datasets.Examples(data.batch(np.arange(len(data)))[0] if needs_scaling else data.x, data.y))
+        # Bytes are never standardized, so all pictures would fill the memory for nothing.
+        if is_bytes and not has_baseline(card):
+            break
+    return devices
