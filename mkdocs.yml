@@ -8,6 +8,9 @@ exclude_docs: |
 hooks:
   - docs/hooks.py
 
+extra_javascript:
+  - search.js
+
 extra_css:
   - extra.css
 
@@ -50,7 +53,9 @@ markdown_extensions:
       permalink: true
 
 plugins:
-  - search
+  - meta
+  - search:
+      separator: '[\s\-,;?()]+'
   - mkdocstrings:
       handlers:
         python:
@@ -67,6 +72,7 @@ plugins:
 
 nav:
   - Home: index.md
+  - faq.md
   - Tutorials:
       - tutorials/sensors.md
       - tutorials/simulate.md
